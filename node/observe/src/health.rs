@@ -84,7 +84,7 @@ health_codes! {
     StaleSas, "stale-sas", Warning, "wait until the SAs are rekeyed; if a disk was restored, check `pontoon config show`";
     Rotating, "rotating", Warning, "wait; if that member is down, start it or run `pontoon members remove NODE`";
     VoterLagging, "voter-lagging", Warning, "stop no other node until it has caught up; if it does not, check its disk and its link to the leader";
-    Starting, "starting", Warning, "wait; if the other nodes are down, start them";
+    Starting, "starting", Warning, "wait; if the other nodes are down, start them; if they run, check the firewall and the MTU between the nodes";
     DiskSlow, "disk-slow", Warning, "run `pontoon doctor`; use a disk with power-loss protection";
     SnapshotDamaged, "snapshot-damaged", Warning, "check the disk; the node replaces the snapshot by itself";
     NodeReverted, "node-reverted", Warning, "stop that node, move its data_dir away, and join it again; repeat any change that was made on it";

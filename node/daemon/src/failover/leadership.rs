@@ -8,13 +8,17 @@ use crate::failover::monitor::PeerMonitor;
 
 /// Runs until the peer monitor stops.
 pub async fn run(cluster: Cluster, monitor: PeerMonitor) {
-    let mut changes = monitor.subscribe();
+    let (mut changes, mut previous) = (monitor.subscribe(), None);
     while changes.changed().await.is_ok() {
-        let Some(to) = monitor.judgement().next_leader else { continue };
+        let next_leader = monitor.judgement().next_leader;
+        let is_new = std::mem::replace(&mut previous, next_leader) != next_leader;
+        let Some(to) = next_leader else { continue };
         if cluster.status().role != Role::Leader {
             continue;
         }
-        tracing::warn!(%to, "transferring the leadership to a node whose links reach more gateways");
+        if is_new {
+            tracing::warn!(%to, "transferring the leadership to a node whose links reach more gateways");
+        }
         if let Err(error) = cluster.transfer_leader(to).await {
             tracing::warn!(%to, %error, "leadership transfer failed");
         }

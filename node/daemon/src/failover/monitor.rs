@@ -129,21 +129,18 @@ impl PeerMonitor {
     /// Returns whether the leader should take over from `node` although it responds. If that would end the node's tunnels
     /// or their connections, the node has time to recover while it may still carry them.
     pub fn must_replace(&self, state: &State, node: NodeId) -> bool {
-        let has_bound_tunnels = || {
-            let mut owned = state.segments().owned_by(node).map(|(segment, _)| segment);
-            if state.members().has_own_addresses(node) {
-                state.sas().count(owned).ike > 0
-            } else {
-                owned.any(|segment| self.0.pinned.borrow().contains(&segment))
-            }
+        let Some(fault) = self.judgement().faulty.get(&node).copied().filter(|fault| fault.is_due) else {
+            return false;
         };
-        let needs_relay = !state.members().has_own_addresses(node)
-            && state.segment(Segment(0)).owner.is_none_or(|holder| holder.node != node);
-        let fault = self.judgement().faulty.get(&node).copied();
-        fault.is_some_and(|it| {
-            let may_carry_traffic = !(needs_relay && it.symptoms.any(Symptoms::UDP));
-            it.is_due && (it.is_overdue || !may_carry_traffic || !has_bound_tunnels())
-        })
+        let owned = || state.segments().owned_by(node).map(|(segment, _)| segment);
+        let has_nat = owned().any(|segment| self.0.pinned.borrow().contains(&segment));
+        let (has_bound_tunnels, needs_relay) = if state.members().has_own_addresses(node) {
+            (state.sas().count(owned()).ike > 0, !has_nat)
+        } else {
+            (has_nat, !owned().any(|segment| segment == Segment(0)))
+        };
+        let may_carry_traffic = !(needs_relay && fault.symptoms.any(Symptoms::UDP | Symptoms::LARGE_UDP));
+        fault.is_overdue || !has_bound_tunnels || !may_carry_traffic
     }
 
     pub fn is_saturated(&self) -> bool {

@@ -3,6 +3,8 @@
 //! A fault delays no probe, and lowers the rate that the device receives. A saturated link delays the probes in its queue. If
 //! that queue is short, the device still receives about as much as it ever did without loss, or sends much more.
 
+use std::cell::OnceCell;
+
 /// Rounds between samples while no probe is lost, and the rounds for which a sign of saturation counts.
 const SAMPLE_ROUNDS: u64 = 5;
 /// Bytes per round below which the rate is no sign of saturation: 4 Mbit/s in profile `lan`.
@@ -11,6 +13,12 @@ const RATE_MIN: u64 = 100_000;
 const PEAK_PERCENT: [u64; 2] = [90, 150];
 /// Each sample without loss lowers the highest rates by one part in this many.
 const DECAY: u64 = 50;
+
+/// The delay that shows a full queue, and the rate from which none may show: 80 Mbit/s, at which 20 packets take as long.
+const QUEUEING_US: u64 = 3_000;
+const FAST_RATE: u64 = 20 * RATE_MIN;
+/// The rise of the shortest round trip in a round without loss.
+const RISE_US: u64 = 10;
 
 #[derive(Debug, Default)]
 pub struct Congestion {
@@ -54,20 +62,49 @@ impl Congestion {
 }
 
 /// The same for the device between the nodes, whose probes show the direction of a loss: inbound, and outbound.
+///
+/// Traffic that a fault does not touch can keep the rate up. So the probes must also be delayed, unless the rate is so high
+/// that a full queue would not show.
 #[derive(Debug, Default)]
 pub struct ClusterCongestion {
     directions: [Congestion; 2],
     had_loss: [bool; 2],
+    /// The shortest round trip. It rises slowly, so that it follows a change of the network.
+    empty_queue_us: Option<u64>,
+    /// The last counters, and the rounds since they were read.
+    counters: Option<([u64; 2], u64)>,
+    is_fast: bool,
 }
 
 impl ClusterCongestion {
-    pub fn round(&mut self, has_loss: [bool; 2], traffic: impl Fn() -> Option<[u64; 2]>) -> [bool; 2] {
+    /// Returns whether the device is saturated. `round_trip_ms` is that to the nearest peer.
+    pub fn round(
+        &mut self,
+        has_loss: [bool; 2],
+        round_trip_ms: u64,
+        traffic: impl Fn() -> Option<[u64; 2]>,
+    ) -> bool {
+        let round_trip_us = round_trip_ms * 1_000;
+        let rise_us = if has_loss == [false; 2] { RISE_US } else { 0 };
+        let empty_queue_us = self.empty_queue_us.map_or(round_trip_us, |us| round_trip_us.min(us + rise_us));
+        self.empty_queue_us = Some(empty_queue_us);
+
         let had_loss = std::mem::replace(&mut self.had_loss, has_loss);
-        [0, 1].map(|at| {
-            let one_way =
-                || traffic().map(|bytes| [0, 1].map(|other| if other == at { bytes[at] } else { 0 }));
-            self.directions[at].round(has_loss[at], had_loss[at], one_way)
-        })
+        let read = OnceCell::new();
+        let has_full_rate = [0, 1].map(|at| {
+            let one_way = |bytes: [u64; 2]| [0, 1].map(|other| if other == at { bytes[at] } else { 0 });
+            self.directions[at].round(has_loss[at], had_loss[at], || read.get_or_init(&traffic).map(one_way))
+        });
+        self.measure_rate(read.into_inner().flatten());
+        has_full_rate.contains(&true) && (self.is_fast || round_trip_us >= empty_queue_us + QUEUEING_US)
+    }
+
+    fn measure_rate(&mut self, read: Option<[u64; 2]>) {
+        self.counters.iter_mut().for_each(|(_, rounds)| *rounds += 1);
+        let Some(now) = read else { return };
+        if let Some((before, rounds)) = self.counters.replace((now, 0)) {
+            self.is_fast = (0..2).any(|at| now[at].saturating_sub(before[at]) >= FAST_RATE * rounds);
+        }
     }
 }
 
@@ -76,11 +113,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn traffic_in_one_direction_explains_no_loss_in_the_other() {
-        for (has_loss, expected) in [([true, true], [true, false]), ([false, true], [false, false])] {
+    fn loss_between_nodes_is_saturation_only_with_a_queue_or_at_a_high_rate() {
+        for (what, has_loss, received, round_trip_ms, expected) in [
+            ("a full queue", [true, true], RATE_MIN, 20, true),
+            ("no queue", [true, true], RATE_MIN, 1, false),
+            ("a high rate", [true, true], FAST_RATE, 1, true),
+            ("loss in the other direction", [false, true], FAST_RATE, 20, false),
+        ] {
             let mut congestion = ClusterCongestion::default();
-            let rounds = (0..5).map(|round| congestion.round(has_loss, || Some([round * RATE_MIN, 0])));
-            assert_eq!(Vec::from_iter(rounds)[4], expected);
+            congestion.round([false; 2], 1, || None);
+            let rounds =
+                (0..5).map(|round| congestion.round(has_loss, round_trip_ms, || Some([round * received, 0])));
+            assert_eq!(Vec::from_iter(rounds)[4], expected, "{what}");
         }
     }
 

@@ -146,8 +146,11 @@ impl Checks {
     async fn round(&mut self) {
         self.round += 1;
         let has_loss = self.ctx.monitor.judgement().loses_on_all_links;
-        let saturated = self.congestion.round(has_loss, || self.network.cluster_traffic());
-        self.ctx.monitor.set_saturated(saturated.contains(&true));
+        let nearest_ms = self.ctx.monitor.own_status().lease.round_trips.values().copied().min();
+        let traffic = || self.network.cluster_traffic();
+        self.ctx
+            .monitor
+            .set_saturated(nearest_ms.is_some_and(|ms| self.congestion.round(has_loss, ms, traffic)));
         let (state, me) = (self.ctx.cluster.state(), self.ctx.cluster.node());
         let is_alive = |member: &&Member| self.ctx.monitor.state(member.id) == Some(PeerState::Alive);
         let others: Vec<&Member> = state.members().gateways().filter(is_alive).collect();

@@ -70,13 +70,15 @@ pub struct Judgement {
     pub own: Symptoms,
     /// All of its links lose probes: inbound, and outbound. So they do if its device is saturated.
     pub loses_on_all_links: [bool; 2],
+    /// That device has been saturated for a while.
+    pub is_saturated: bool,
     /// What it finds wrong with the links to running peers, once it has lasted.
     pub lasting: BTreeMap<NodeId, Symptoms>,
     /// The links to the leader and to its working voters are proven.
     pub is_connected: bool,
     /// One of those links that fails.
     pub blocked: Option<(NodeId, Symptoms)>,
-    /// This node is a faulty gateway, and has lost its segments or its lease.
+    /// This node is a faulty gateway with a vote, and has lost its segments or its lease.
     pub is_taken_out: bool,
 }
 
@@ -121,6 +123,7 @@ pub struct Judge {
     log: LogWatch,
     report: NodeReport,
     blames: BTreeMap<NodeId, Blame>,
+    saturation: Finding,
     /// The last known leader, and the finding that another node should lead.
     leader: (Option<NodeId>, Finding),
     /// The round until which each of these nodes is passed over.
@@ -195,8 +198,8 @@ impl Judge {
         self.blame(seen, leader, comparison.as_ref(), &mut judgement);
         judgement.next_leader = self.choose_leader(leader, comparison.as_ref());
         self.describe_links(&mut judgement);
-        judgement.is_taken_out =
-            judgement.faulty.contains_key(&self.me) && !seen.serves && !members.is_witness(self.me);
+        let may_serve = !members.is_witness(self.me) && voters.iter().any(|set| set.contains(&self.me));
+        judgement.is_taken_out = judgement.faulty.contains_key(&self.me) && may_serve && !seen.serves;
         judgement
     }
 
@@ -295,6 +298,8 @@ impl Judge {
             let (node, symptoms) = (NodeId(*node), Symptoms(*bits).only(Symptoms::FAULTS));
             judgement.peers.extend(Some((node, symptoms)).filter(|_| symptoms != Symptoms::NONE));
         }
+        self.saturation.update(self.report.is_saturated, PROOF_ROUNDS, self.round);
+        judgement.is_saturated = self.saturation.proven_at.is_some();
         judgement.own = Symptoms(self.report.symptoms);
         let heard = || self.peers.values().filter(|peer| peer.report(self.round).is_some());
         judgement.loses_on_all_links = [Symptoms::SOME_LOSS_IN, Symptoms::SOME_LOSS_OUT]

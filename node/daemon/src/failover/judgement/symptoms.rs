@@ -40,6 +40,7 @@ impl Symptoms {
     /// What a node reports of itself.
     pub const OWN: Symptoms = Self::union(&[Self::DISK, Self::ENTRIES, Self::PROPOSALS, Self::APPLY]);
     pub const UDP: Symptoms = Self::union(&[Self::UDP_IN, Self::UDP_OUT]);
+    pub const LARGE_UDP: Symptoms = Self::union(&[Self::LARGE_UDP_IN, Self::LARGE_UDP_OUT]);
     const TCP: Symptoms =
         Self::union(&[Self::TCP_IN, Self::TCP_OUT, Self::LARGE_TCP_IN, Self::LARGE_TCP_OUT]);
     /// The link carries no log or backs no lease.
@@ -47,8 +48,7 @@ impl Symptoms {
     /// The peer adds nothing to a commit.
     pub const NO_LOG: Symptoms = Self::union(&[Self::OWN, Self::TCP]);
     /// The link loses relayed packets.
-    pub const DEGRADED: Symptoms =
-        Self::union(&[Self::LARGE_UDP_IN, Self::LARGE_UDP_OUT, Self::LOSS_IN, Self::LOSS_OUT]);
+    pub const DEGRADED: Symptoms = Self::union(&[Self::LARGE_UDP, Self::LOSS_IN, Self::LOSS_OUT]);
     pub const LINK: Symptoms = Self::union(&[Self::BROKEN, Self::DEGRADED]);
     /// The peer is of no use as a voter.
     pub const SEVERE: Symptoms = Self::union(&[Self::OWN, Self::DOWN, Self::BROKEN]);
@@ -103,6 +103,8 @@ impl Symptoms {
         };
         // Heavy loss and a wrong MTU also break connections, so the first finding is the cause.
         let finding = own(Self::DISK, "cannot flush its log (a stalled disk or storage network)")
+            // Datagrams take their keys from a connection.
+            .or_else(|| blocked("TCP", Self::TCP_IN).filter(|_| self.any(Self::UDP)))
             .or_else(|| blocked("UDP", Self::UDP_IN))
             .or(loss)
             .or_else(large)
@@ -110,7 +112,7 @@ impl Symptoms {
             .or_else(|| own(Self::ENTRIES, "receives no entries (a stalled connection, or no CPU time)"))
             .or_else(|| own(Self::PROPOSALS, "gets no answer to its proposals (a stalled connection)"))
             .or_else(|| own(Self::APPLY, "does not apply the log (swapping, or no CPU time)"));
-        finding.unwrap_or_else(|| format!("{peer} has no lease"))
+        finding.unwrap_or_else(|| format!("{peer} is not answered by a majority of the voters"))
     }
 }
 
@@ -137,6 +139,7 @@ mod tests {
         for (symptoms, expected) in [
             (S::DISK | S::ENTRIES, "b cannot flush its log"),
             (S::UDP_OUT | S::DOWN, "UDP port 7402 is blocked from a to b"),
+            (S::TCP_OUT | S::UDP_OUT, "TCP port 7402 is blocked from a to b"),
             (S::TCP_IN.reversed(), "TCP port 7402 is blocked from a to b"),
             (S::TCP_IN | S::TCP_OUT, "TCP port 7401 is blocked between a and b"),
             (S::LARGE_UDP_IN | S::TCP_IN | S::TCP_OUT, "large frames from b to a are lost"),

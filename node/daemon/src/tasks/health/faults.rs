@@ -9,6 +9,9 @@ use raft::state::{NodeId, State, addresses};
 use crate::failover::judgement::{Fault, Symptoms};
 use crate::failover::monitor::PeerMonitor;
 
+const SATURATED: &str =
+    "all links of this node lose frames under a high load (a saturated device, or a cable)";
+
 /// Runs until the peer monitor stops.
 pub async fn watch(cluster: Cluster, monitor: PeerMonitor, observe: Observe) {
     let mut changes = monitor.subscribe();
@@ -37,8 +40,8 @@ pub async fn watch(cluster: Cluster, monitor: PeerMonitor, observe: Observe) {
 
         let is_explained = |peer: NodeId| [me, peer].iter().any(|end| judgement.faulty.contains_key(end));
         let links = judgement.lasting.iter().filter(|(peer, _)| !is_explained(**peer));
-        let texts: Vec<String> =
-            links.map(|(peer, symptoms)| describe(&state, me, *peer, *symptoms)).collect();
+        let links = links.map(|(peer, symptoms)| describe(&state, me, *peer, *symptoms));
+        let texts: Vec<String> = links.chain(judgement.is_saturated.then(|| SATURATED.to_owned())).collect();
         observe.check(HealthCode::LinkFaulty, !texts.is_empty(), || texts.join("; "));
     }
 }
