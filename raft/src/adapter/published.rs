@@ -141,6 +141,7 @@ impl Published {
     pub fn state_at(&self, index: u64) -> Option<oneshot::Receiver<Arc<State>>> {
         let (sender, receiver) = oneshot::channel();
         let mut requests = self.state_waiters.requests.lock();
+        requests.retain(|(_, sender)| !sender.is_closed());
         requests.push((index, sender));
         self.state_waiters.waiting.store(requests.len(), Ordering::SeqCst);
         (*self.reached.borrow() < index).then_some(receiver)

@@ -26,7 +26,7 @@ use crate::cluster::{Cluster, WeakCluster};
 use crate::state::{Members, NodeId, Suffrage};
 use crate::store::Peer;
 use crate::transport::{Lane, Reply, Request};
-use crate::types::{MembershipChange, ProposeError, RaftMembership, RaftStatus, Role};
+use crate::types::{MembershipChange, RaftMembership, RaftStatus, Role};
 
 /// The maximum lag, in entries, at which a joining node is asked for its digest.
 const DIGEST_LAG_MAX: u64 = 256;
@@ -116,6 +116,8 @@ async fn reconcile(
 ) {
     let mut caught_up = BTreeSet::new();
     let mut ahead = DIGEST_AHEAD_MIN;
+    // The last learner that had no digest. The others go first, because its links may stay blocked.
+    let mut unready = None;
     changed.mark_changed();
     loop {
         tokio::select! {
@@ -130,7 +132,7 @@ async fn reconcile(
             continue;
         }
         caught_up.retain(|node| status.learners.contains(node));
-        if let Some(node) = candidate(&cluster, &status, &caught_up) {
+        if let Some(node) = candidate(&cluster, &status, &caught_up, unready) {
             match compare(&cluster, node, ahead).await {
                 DigestComparison::Same => {
                     ahead = DIGEST_AHEAD_MIN;
@@ -140,7 +142,10 @@ async fn reconcile(
                     tracing::error!(%node, "the node's state differs from the leader's; not promoting it to voter");
                 }
                 DigestComparison::Missed => ahead = (4 * ahead).min(DIGEST_AHEAD_MAX),
-                DigestComparison::Unknown(why) => tracing::debug!(%node, %why, "no digest yet"),
+                DigestComparison::Unknown(why) => {
+                    unready = Some(node);
+                    tracing::debug!(%node, %why, "no digest yet");
+                }
             }
         }
         let raft = &cluster.inner.raft;
@@ -164,8 +169,13 @@ fn is_alone(cluster: &Cluster, status: &RaftStatus) -> bool {
         && cluster.inner.raft.membership().nodes.keys().eq([&status.node])
 }
 
-/// Returns a learner that should vote, has committed its start, and has nearly caught up.
-fn candidate(cluster: &Cluster, status: &RaftStatus, caught_up: &BTreeSet<NodeId>) -> Option<NodeId> {
+/// Returns a learner that should vote, has committed its start, and has nearly caught up: the next one `after` that node.
+fn candidate(
+    cluster: &Cluster,
+    status: &RaftStatus,
+    caught_up: &BTreeSet<NodeId>,
+    after: Option<NodeId>,
+) -> Option<NodeId> {
     let state = cluster.state();
     let matched = cluster.inner.raft.matched();
     let near = |node: NodeId| {
@@ -180,7 +190,8 @@ fn candidate(cluster: &Cluster, status: &RaftStatus, caught_up: &BTreeSet<NodeId
         .learners
         .iter()
         .copied()
-        .find(|&node| should_vote(node) && near(node) && !caught_up.contains(&node))
+        .filter(|&node| should_vote(node) && near(node) && !caught_up.contains(&node))
+        .min_by_key(|&node| (Some(node) <= after, node))
 }
 
 enum DigestComparison {
@@ -195,23 +206,22 @@ enum DigestComparison {
 /// entries until the log reaches it.
 async fn compare(cluster: &Cluster, node: NodeId, ahead: u64) -> DigestComparison {
     let index = cluster.status().last_log.unwrap_or(0) + ahead;
-    let ours = cluster.digest_at(index);
+    let ours = async { Ok(cluster.digest_at(index).await) };
     let theirs = request_digest(cluster, node, index);
     let write = async {
         // The request must arrive before the entries do.
         tokio::time::sleep(cluster.inner.timing.heartbeat).await;
         while cluster.status().last_log.is_some_and(|last| last < index) {
-            cluster.barrier().await?;
+            cluster.barrier().await.map_err(|error| error.to_string())?;
         }
-        Ok::<(), ProposeError>(())
+        Ok(())
     };
-    let (ours, theirs, written) = tokio::join!(ours, theirs, write);
-    match (ours, theirs, written) {
-        (_, _, Err(error)) => DigestComparison::Unknown(error.to_string()),
-        (_, Err(error), _) => DigestComparison::Unknown(error),
-        (Some(ours), Ok(Some(theirs)), _) if ours == theirs => DigestComparison::Same,
-        (Some(_), Ok(Some(_)), _) => DigestComparison::Differs,
-        (None, _, _) | (_, Ok(None), _) => DigestComparison::Missed,
+    // A refusal ends the writes, so that a node that cannot be promoted does not keep the log busy.
+    match tokio::try_join!(ours, theirs, write) {
+        Err(error) => DigestComparison::Unknown(error),
+        Ok((Some(ours), Some(theirs), ())) if ours == theirs => DigestComparison::Same,
+        Ok((Some(_), Some(_), ())) => DigestComparison::Differs,
+        Ok(_) => DigestComparison::Missed,
     }
 }
 

@@ -119,6 +119,12 @@ fn blocked_join(env: &TestEnv) -> Result {
         let join = ["join", &first.advertised(), "--token", token.trim()];
         let port = format!("{} port {CLUSTER_PORT}", protocol.to_uppercase());
         expect_exit(cluster.node(edge), &join, TIMED_OUT, &port)?;
+        let committed = || -> Result<u64> {
+            cluster.node(first).json(&["members"])?["members"][0]["committed"].as_u64().context("no index")
+        };
+        let before = committed()?;
+        std::thread::sleep(Duration::from_secs(2));
+        ensure!(committed()? - before < 5, "the blocked join keeps the log busy");
         fixture.ping()?;
         cluster.fabric.heal()?;
         cluster.node(edge).cli_ok(&join)?;
