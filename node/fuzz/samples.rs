@@ -53,6 +53,7 @@ fn mesh() -> Vec<Vec<u8>> {
         slow: false,
         flapping: false,
         takes_reports: false,
+        has_large: false,
         report: None,
     }
     .encode();

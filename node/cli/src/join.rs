@@ -26,7 +26,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time without progress, if `--deadline` is not given.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The same while a link is blocked. Links that work are proven within a few round trips.
+/// The same for a node that has the log, while a link is blocked. Links that work are proven within a few round trips.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The daemon answers a join only after the catch-up, so the call itself has no effective limit.
@@ -59,7 +59,7 @@ pub struct JoinArgs {
     #[arg(long)]
     pub token: String,
     /// Time to wait for the node to catch up; afterwards the join continues in the background [default: until it makes
-    /// no progress for 120s, or a link is blocked for 10s]
+    /// no progress for 120s, or for 10s if only a blocked link remains]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub deadline: Option<Duration>,
 }
@@ -118,7 +118,7 @@ pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, UserError> {
         if best.update(&progress) {
             advanced_at = Instant::now();
         }
-        if progress.blocked.is_none() {
+        if progress.blocked.is_none() || progress.behind != Some(0) {
             connected_at = Instant::now();
         }
         if report && reported_at.elapsed() >= REPORT_INTERVAL {

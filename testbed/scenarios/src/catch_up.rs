@@ -79,11 +79,11 @@ fn shows_progress(cluster: &Cluster, member: Edge, joiner: Edge) -> Result {
 }
 
 /// The one frame takes longer than the append's base deadline and than the timeouts of both ends of the connection:
-/// probes and heartbeats take about 250 kbit/s of the link.
+/// probes and heartbeats take about 450 kbit/s of the link.
 fn slow_append(env: &TestEnv) -> Result {
     let cluster = Cluster::start(env, ClusterSpec::relaxed(), &Gateway::default().toml())?;
     let (leader, slow) = (cluster.leader()?, cluster.follower()?);
-    cluster.throttle(slow, "600kbit", Duration::from_millis(200))?;
+    cluster.throttle(slow, "800kbit", Duration::from_millis(200))?;
     let started = Instant::now();
     // The command may report that one node lags; the revision is committed in any case.
     let applied = cluster.node(leader).apply(&padded_gateway(REVISION_LEN));

@@ -118,7 +118,9 @@ fn blocked_join(env: &TestEnv) -> Result {
         let token = cluster.node(first).cli_ok(&["token", "create"])?;
         let join = ["join", &first.advertised(), "--token", token.trim()];
         let port = format!("{} port {CLUSTER_PORT}", protocol.to_uppercase());
-        expect_exit(cluster.node(edge), &join, TIMED_OUT, &port)?;
+        // Without TCP the node gets no log, and `join` would wait for two minutes.
+        let deadline = if protocol == "tcp" { &["--deadline", "5s"][..] } else { &[] };
+        expect_exit(cluster.node(edge), &[&join, deadline].concat(), TIMED_OUT, &port)?;
         let committed = || -> Result<u64> {
             cluster.node(first).json(&["members"])?["members"][0]["committed"].as_u64().context("no index")
         };

@@ -26,7 +26,7 @@ use crate::failover::detector::PeerReport;
 use crate::failover::fencing::{FenceTable, ProbeClaim, ProbeStatus, VoterView};
 use crate::failover::hang::{Condition, HangDetector};
 use crate::failover::hold_down::{HoldDown, Loss};
-use crate::failover::judgement::{Judge, LARGE_INTERVAL, Observations};
+use crate::failover::judgement::{Judge, Observations};
 use crate::failover::lease_length::LeaseLength;
 use crate::failover::monitor::{OwnStatus, PeerMonitor};
 use crate::failover::probe::Probe;
@@ -354,7 +354,7 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         self.judge(now, &state);
     }
 
-    fn probe(&mut self, to: NodeId, now: Millis) -> Vec<u8> {
+    fn probe(&mut self, to: NodeId, has_large: bool, now: Millis) -> Vec<u8> {
         let state = self.source.state();
         let claim = self.claim(&state);
         let (fenced, isolated) = (!self.fenced_by.is_empty(), self.is_isolated(now));
@@ -370,6 +370,7 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
             slow,
             flapping,
             takes_reports: true,
+            has_large,
             report,
         }
         .encode()
@@ -379,11 +380,15 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         self.judge.takes_reports(to) && self.relays_to(to, &self.source.state())
     }
 
-    fn large_probe(&self) -> Option<u64> {
-        self.sequence.is_multiple_of(LARGE_INTERVAL).then_some(self.sequence)
+    fn loses_large_probes(&self, to: NodeId) -> bool {
+        self.judge.loses_large_probes(to)
     }
 
-    fn on_large_probe(&mut self, from: NodeId, sequence: u64) {
+    fn sequence(&self) -> u64 {
+        self.sequence
+    }
+
+    fn on_large_probe(&mut self, from: NodeId, sequence: Option<u64>) {
         self.judge.on_large_probe(from, sequence);
     }
 

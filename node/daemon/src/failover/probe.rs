@@ -25,6 +25,7 @@ const SLOW: u8 = 8;
 const FLAPPING: u8 = 16;
 const TAKES_REPORTS: u8 = 32;
 const HAS_REPORT: u8 = 64;
+const HAS_LARGE: u8 = 128;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Probe {
@@ -40,6 +41,8 @@ pub struct Probe {
     pub flapping: bool,
     /// The sender understands reports and large probes.
     pub takes_reports: bool,
+    /// A large probe follows.
+    pub has_large: bool,
     pub report: Option<NodeReport>,
 }
 
@@ -58,6 +61,7 @@ impl Probe {
                 | (u8::from(self.slow) * SLOW)
                 | (u8::from(self.flapping) * FLAPPING)
                 | (u8::from(self.takes_reports) * TAKES_REPORTS)
+                | (u8::from(self.has_large) * HAS_LARGE)
                 | (u8::from(self.report.is_some()) * HAS_REPORT),
         );
         if lease_ms.is_some() || self.report.is_some() {
@@ -98,6 +102,7 @@ impl Probe {
             slow: flags & SLOW != 0,
             flapping: flags & FLAPPING != 0,
             takes_reports: flags & TAKES_REPORTS != 0,
+            has_large: flags & HAS_LARGE != 0,
             report,
         })
     }
@@ -122,6 +127,7 @@ mod tests {
             slow: false,
             flapping: false,
             takes_reports: false,
+            has_large: false,
             report: None,
         };
         assert_eq!(Probe::decode(&golden::same("mesh/probe.v1.bin", &probe.encode())), Some(probe.clone()));
@@ -147,7 +153,7 @@ mod tests {
             peers,
             is_saturated: true,
         };
-        let reporting = Probe { takes_reports: true, report: Some(report), ..probe.clone() };
+        let reporting = Probe { takes_reports: true, has_large: true, report: Some(report), ..probe.clone() };
         assert_eq!(Probe::decode(&golden::same("mesh/probe.v6.bin", &reporting.encode())), Some(reporting));
 
         let statuses = [Acknowledged, Starting, NotRunning, Behind, Fenced];

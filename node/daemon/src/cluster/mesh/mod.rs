@@ -47,6 +47,7 @@ use std::{fmt, io};
 use arc_swap::ArcSwap;
 pub use frame::{HEADROOM, Kind, OVERHEAD, Outgoing, Sealing, TAILROOM};
 use node_io::{OpenError, Outside, Poller, UdpHandle, UdpSocket, Waker};
+pub use padded::LARGE_ROUNDS;
 use peers::Peer;
 pub use peers::{KeySource, PeerPath, Session};
 use raft::state::NodeId;
@@ -248,7 +249,9 @@ impl Mesh {
 
     /// Returns the path for packets to a node, either direct or by the detour.
     pub fn path_or_detour(&self, to: NodeId) -> Option<PeerPath> {
-        self.path(self.0.shared.detour.load().next_hop(to)).or_else(|| self.path(to))
+        let peers = self.0.shared.peers.load();
+        let path_to = |node| peers.get(&node)?.path_for_packets();
+        path_to(self.0.shared.detour.load().next_hop(to)).or_else(|| path_to(to))
     }
 
     /// Sets whether relayed IKE messages ask for an acknowledgement, which all nodes must understand.

@@ -1,4 +1,4 @@
-//! The format of the probes that test whether large frames pass. They are sent as `Kind::Answer`.
+//! The probes that test whether large frames pass, and their schedule. They are sent as `Kind::Answer`.
 //!
 //! ```text
 //!   tag (2) | number (8) | zeros
@@ -7,14 +7,46 @@
 /// The UDP payload that every IPv6 path carries. Bundles fall back to it, so a link that loses it is faulty.
 pub const LARGE_LEN: usize = 1_232;
 
-/// No other answer is as long.
-const LEN_MIN: usize = 256;
+/// No other answer is as long. A response has this size unless it tests one of several paths.
+pub const LEN_MIN: usize = 256;
+
+/// The rounds between two probes of the route's MTU, and between two large probes while those are frequent.
+const FULL_SIZE_ROUNDS: u64 = 16;
+pub const LARGE_ROUNDS: u64 = 4;
+
+/// The rounds for which large probes stay frequent.
+const FREQUENT_ROUNDS: u64 = 128;
+
+/// Decides which padded probes a peer gets. Only frequent ones show partial loss in time, but they take 165 kbit/s. So they
+/// are sent only while packets are relayed, or large probes are lost.
+#[derive(Debug, Default)]
+pub struct Schedule {
+    frequent_until: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Due {
+    pub large: bool,
+    pub full_size: bool,
+}
+
+impl Schedule {
+    /// `is_in_use` says that frequent probes are needed, and `fits` that the last probe of the route's MTU was answered.
+    pub fn on_round(&mut self, round: u64, is_in_use: bool, fits: bool) -> Due {
+        if is_in_use {
+            self.frequent_until = round + FREQUENT_ROUNDS;
+        }
+        let full_size = round.is_multiple_of(FULL_SIZE_ROUNDS);
+        let is_frequent = round < self.frequent_until && round.is_multiple_of(LARGE_ROUNDS);
+        Due { large: is_frequent || full_size && !fits, full_size }
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Padded {
     /// Has `LARGE_LEN`, and follows the heartbeat with this number.
     Large(u64),
-    /// Has the size of the route's MTU, and is returned as a response of the same size.
+    /// Has the size of the route's MTU, and is answered.
     Request,
     Response,
 }
@@ -45,6 +77,16 @@ impl Padded {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn idle_link_that_carries_its_mtu_gets_no_large_probes() {
+        for (is_in_use, fits, expected) in [(false, true, 0), (false, false, 4), (true, true, 16)] {
+            let mut schedule = Schedule::default();
+            let large =
+                (1..=64).filter(|round| schedule.on_round(*round, is_in_use && *round == 1, fits).large);
+            assert_eq!(large.count(), expected);
+        }
+    }
 
     #[test]
     fn only_a_long_answer_is_a_padded_probe() {

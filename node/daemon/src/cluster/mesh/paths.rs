@@ -80,6 +80,11 @@ impl PathSelector {
         }
     }
 
+    /// Returns whether any path has answered the last large probes.
+    pub fn has_large_response(&self) -> bool {
+        self.paths.iter().any(|path| path.large_responded)
+    }
+
     /// Returns whether the current path has recently carried a probe of its route's MTU.
     pub fn carries_large(&self) -> bool {
         self.paths.get(self.current).is_some_and(|path| path.large_valid_for > 0)
@@ -88,7 +93,7 @@ impl PathSelector {
     /// Evaluates the responses to the last large probes.
     pub fn end_large_round(&mut self) {
         self.paths.iter_mut().for_each(|path| path.large_valid_for = path.large_valid_for.saturating_sub(1));
-        if self.paths.iter().any(|path| path.large_responded) {
+        if self.has_large_response() {
             for path in &mut self.paths {
                 path.large_missed =
                     if std::mem::take(&mut path.large_responded) { 0 } else { path.large_missed + 1 };

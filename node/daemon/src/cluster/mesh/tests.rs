@@ -85,7 +85,7 @@ type Ack = (NodeId, Vec<u8>);
 impl HeartbeatHandler for Echo {
     fn start_round(&mut self, _: Millis, _: &[NodeId]) {}
 
-    fn probe(&mut self, to: NodeId, _: Millis) -> Vec<u8> {
+    fn probe(&mut self, to: NodeId, _: bool, _: Millis) -> Vec<u8> {
         to.0.to_be_bytes().to_vec()
     }
 

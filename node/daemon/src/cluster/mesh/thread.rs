@@ -23,7 +23,7 @@ use raft::state::NodeId;
 use raft::transport::PathState;
 
 use super::frame::{HEADROOM, Incoming, Kind, OVERHEAD, TAILROOM, session_of};
-use super::padded::{self, Padded};
+use super::padded::{self, Due, Padded, Schedule};
 use super::paths::{PathSelector, source_for};
 use super::peers::{KeySource, Peer, PeerPath};
 use super::relay::slot;
@@ -50,9 +50,6 @@ const SOCKET: u32 = 0;
 const OFFER: &[u8] = b"B?";
 const ACCEPT: &[u8] = b"B!";
 
-/// The rounds between two probes of the route's MTU.
-const FULL_SIZE_ROUNDS: u64 = 16;
-
 const OFFER_INTERVAL_MS: u64 = 250;
 
 /// The time for which an acceptance is valid.
@@ -67,8 +64,8 @@ pub trait HeartbeatHandler: Send {
     /// Starts a probe round. `peers` lists the current peers.
     fn start_round(&mut self, now: Millis, peers: &[NodeId]);
 
-    /// Returns the probe to send to `to`.
-    fn probe(&mut self, to: NodeId, now: Millis) -> Vec<u8>;
+    /// Returns the probe to send to `to`. `has_large` says that a large probe follows it.
+    fn probe(&mut self, to: NodeId, has_large: bool, now: Millis) -> Vec<u8>;
 
     /// Returns the response to a probe, or `None` if the probe is malformed. `path` tells the copies of a probe apart.
     fn on_probe(&mut self, from: NodeId, path: usize, probe: &[u8], now: Millis) -> Option<Vec<u8>>;
@@ -80,12 +77,18 @@ pub trait HeartbeatHandler: Send {
         false
     }
 
-    /// Returns the number of this round's large probe, if it has one.
-    fn large_probe(&self) -> Option<u64> {
-        None
+    /// Returns whether the link to `to` loses large frames.
+    fn loses_large_probes(&self, _to: NodeId) -> bool {
+        false
     }
 
-    fn on_large_probe(&mut self, _from: NodeId, _number: u64) {}
+    /// Returns the number of this round's probe.
+    fn sequence(&self) -> u64 {
+        0
+    }
+
+    /// Records a large probe. One of the route's MTU has no number.
+    fn on_large_probe(&mut self, _from: NodeId, _number: Option<u64>) {}
 
     /// Records that a valid frame of any kind arrived from `from`.
     fn on_frame(&mut self, from: NodeId, now: Millis);
@@ -113,6 +116,7 @@ pub struct MeshLoop {
     /// One for each local address.
     endpoints: Vec<Endpoint>,
     selectors: BTreeMap<NodeId, PathSelector>,
+    schedules: BTreeMap<NodeId, Schedule>,
     shared: Arc<MeshState>,
     keys: Arc<dyn KeySource>,
     heartbeat: Box<dyn HeartbeatHandler>,
@@ -151,6 +155,7 @@ impl MeshLoop {
         MeshLoop {
             endpoints,
             selectors: BTreeMap::new(),
+            schedules: BTreeMap::new(),
             shared,
             keys,
             heartbeat,
@@ -272,6 +277,7 @@ impl MeshLoop {
             .collect();
         for (node, _) in self.selectors.extract_if(.., |node, _| !peers.contains_key(node)) {
             self.keys.on_paths(node, &[]);
+            self.schedules.remove(&node);
         }
         self.shared.peers.store(Arc::new(peers));
     }
@@ -299,15 +305,18 @@ impl MeshLoop {
         let peers = self.shared.peers.load_full();
         let nodes: Vec<NodeId> = peers.keys().copied().collect();
         self.heartbeat.start_round(now, &nodes);
+        self.rounds += 1;
+        let mut padded = Vec::new();
         for (&node, peer) in peers.iter() {
-            let probe = self.heartbeat.probe(node, now);
+            let due = self.padded_probes_due(node, peer);
+            padded.extend((due != Due::default()).then_some((node, peer, due)));
+            let probe = self.heartbeat.probe(node, due.large, now);
             for index in 0..peer.addresses.len() {
                 self.seal(node, peer.path_at(index), Kind::Probe, &probe);
             }
         }
         self.flush();
-        self.rounds += 1;
-        peers.iter().for_each(|(&node, peer)| self.send_padded_probes(node, peer));
+        padded.into_iter().for_each(|(node, peer, due)| self.send_padded_probes(node, peer, due));
         self.resend(now, &peers);
         // After the probes, because it may log.
         peers.iter().for_each(|(&node, peer)| self.select_path(node, peer));
@@ -325,18 +334,28 @@ impl MeshLoop {
         }
     }
 
-    fn send_padded_probes(&mut self, node: NodeId, peer: &Peer) {
-        let (large, is_full_size_due) =
-            (self.heartbeat.large_probe(), self.rounds.is_multiple_of(FULL_SIZE_ROUNDS));
-        if large.is_none() && !is_full_size_due || !self.heartbeat.wants_large_probes(node) {
-            return;
-        }
-        if is_full_size_due {
+    fn padded_probes_due(&mut self, node: NodeId, peer: &Peer) -> Due {
+        let Some(selector) = self.selectors.get(&node).filter(|_| self.heartbeat.wants_large_probes(node))
+        else {
+            return Due::default();
+        };
+        let is_in_use = peer.take_has_relayed() || self.heartbeat.loses_large_probes(node);
+        self.schedules.entry(node).or_default().on_round(
+            self.rounds,
+            is_in_use,
+            selector.has_large_response(),
+        )
+    }
+
+    fn send_padded_probes(&mut self, node: NodeId, peer: &Peer, due: Due) {
+        if due.full_size {
             self.selectors.get_mut(&node).into_iter().for_each(PathSelector::end_large_round);
         }
         for path in (0..peer.addresses.len()).filter_map(|index| peer.path_at(index)) {
-            let large = large.map(|number| Padded::Large(number).encode(padded::LARGE_LEN - OVERHEAD));
-            let full_size = is_full_size_due.then(|| {
+            let large = due
+                .large
+                .then(|| Padded::Large(self.heartbeat.sequence()).encode(padded::LARGE_LEN - OVERHEAD));
+            let full_size = due.full_size.then(|| {
                 let local = self.endpoints[path.source].local;
                 let len = self.takes_bundles().then(|| bundle_len(local, path.address).ok()).flatten();
                 Padded::Request.encode(len.unwrap_or(padded::LARGE_LEN) - OVERHEAD)
@@ -431,9 +450,12 @@ impl MeshLoop {
                     }
                 }
                 Kind::Answer if let Some(padded) = Padded::decode(&arena[text.clone()]) => match padded {
-                    Padded::Large(number) => self.heartbeat.on_large_probe(from, number),
+                    Padded::Large(number) => self.heartbeat.on_large_probe(from, Some(number)),
                     Padded::Request => {
-                        large_answers.push((from, datagram.peer, Padded::Response.encode(text.len())));
+                        self.heartbeat.on_large_probe(from, None);
+                        // The connections on a path need both of its directions.
+                        let len = if addresses.len() > 1 { text.len() } else { padded::LEN_MIN };
+                        large_answers.push((from, datagram.peer, Padded::Response.encode(len)));
                     }
                     Padded::Response => {
                         let selector = self.selectors.get_mut(&from);

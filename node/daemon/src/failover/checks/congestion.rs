@@ -63,8 +63,8 @@ impl Congestion {
 
 /// The same for the device between the nodes, whose probes show the direction of a loss: inbound, and outbound.
 ///
-/// Traffic that a fault does not touch can keep the rate up. So the probes must also be delayed, unless the rate is so high
-/// that a full queue would not show.
+/// Traffic that a fault does not touch can keep the rate up. So the rate counts only if it is so high that a full queue would
+/// not delay the probes.
 #[derive(Debug, Default)]
 pub struct ClusterCongestion {
     directions: [Congestion; 2],
@@ -96,7 +96,8 @@ impl ClusterCongestion {
             self.directions[at].round(has_loss[at], had_loss[at], || read.get_or_init(&traffic).map(one_way))
         });
         self.measure_rate(read.into_inner().flatten());
-        has_full_rate.contains(&true) && (self.is_fast || round_trip_us >= empty_queue_us + QUEUEING_US)
+        let is_queueing = has_loss.contains(&true) && round_trip_us >= empty_queue_us + QUEUEING_US;
+        is_queueing || self.is_fast && has_full_rate.contains(&true)
     }
 
     fn measure_rate(&mut self, read: Option<[u64; 2]>) {
@@ -115,10 +116,10 @@ mod tests {
     #[test]
     fn loss_between_nodes_is_saturation_only_with_a_queue_or_at_a_high_rate() {
         for (what, has_loss, received, round_trip_ms, expected) in [
-            ("a full queue", [true, true], RATE_MIN, 20, true),
+            ("a full queue", [true, true], 1, 20, true),
             ("no queue", [true, true], RATE_MIN, 1, false),
             ("a high rate", [true, true], FAST_RATE, 1, true),
-            ("loss in the other direction", [false, true], FAST_RATE, 20, false),
+            ("loss in the other direction", [false, true], FAST_RATE, 1, false),
         ] {
             let mut congestion = ClusterCongestion::default();
             congestion.round([false; 2], 1, || None);

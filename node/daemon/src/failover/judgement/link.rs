@@ -7,9 +7,7 @@ use ipsec::types::Incarnation;
 use raft::state::addresses::PATHS_MAX;
 
 use super::{SYMPTOM_ROUNDS, Symptoms};
-
-/// A large probe follows each probe whose number is a multiple of this.
-pub const LARGE_INTERVAL: u64 = 4;
+use crate::cluster::mesh::LARGE_ROUNDS;
 
 /// The newest probes are not judged, because they may still arrive out of order.
 const REORDERED: u32 = 8;
@@ -55,10 +53,8 @@ impl Link {
         let distance = u32::try_from(sequence.abs_diff(newest)).unwrap_or(u32::MAX);
         if sequence > newest {
             let skipped = !u128::MAX.unbounded_shl(distance);
-            let awaits_large =
-                expects_large && sequence.is_multiple_of(LARGE_INTERVAL) && sequence != self.last_large;
             self.missing = self.missing.map(|missing| missing.unbounded_shl(distance) | skipped);
-            self.large_missing = self.large_missing.unbounded_shl(distance) | u128::from(awaits_large);
+            self.large_missing = self.large_missing.unbounded_shl(distance);
             self.excused = self.excused.unbounded_shl(distance);
             self.newest = Some(probe);
             self.probes_without_large = if expects_large { self.probes_without_large + 1 } else { 0 };
@@ -67,8 +63,16 @@ impl Link {
         self.missing[path % PATHS_MAX] &= !1u128.unbounded_shl(age);
     }
 
-    pub fn on_large_probe(&mut self, sequence: u64) {
-        (self.last_large, self.probes_without_large) = (sequence, 0);
+    /// Records that a large probe follows the probe with this number, unless it has overtaken it.
+    pub fn expect_large_probe(&mut self, sequence: u64) {
+        let is_newest = self.newest.is_some_and(|(_, newest)| newest == sequence);
+        self.large_missing |= u128::from(is_newest && sequence != self.last_large);
+    }
+
+    pub fn on_large_probe(&mut self, sequence: Option<u64>) {
+        self.probes_without_large = 0;
+        let Some(sequence) = sequence else { return };
+        self.last_large = sequence;
         if let Some(age) = self.newest.and_then(|(_, newest)| newest.checked_sub(sequence)) {
             self.large_missing &= !1u128.unbounded_shl(u32::try_from(age).unwrap_or(u32::MAX));
         }
@@ -101,7 +105,7 @@ impl Link {
         let is_lossy = recent_losses >= LOSSY.0 || besides_longest_run(small & counted, 1) >= MOSTLY_LOST;
         // A link that loses small probes loses large ones too.
         let loses_large =
-            besides_longest_run(large & counted, LARGE_INTERVAL) >= LARGE_LOST + losses.count_ones() / 2;
+            besides_longest_run(large & counted, LARGE_ROUNDS) >= LARGE_LOST + losses.count_ones() / 2;
         Symptoms::UDP_OUT.when(!is_recent(self.answered_at, round))
             | Symptoms::LARGE_UDP_IN.when(loses_large || self.probes_without_large >= SYMPTOM_ROUNDS)
             | Symptoms::LOSS_IN.when(is_lossy)
@@ -148,9 +152,12 @@ mod tests {
                 if let Some(sequence) = small(round) {
                     link.on_probe(0, (Incarnation(1), sequence), true, round);
                     link.on_response(round);
+                    if sequence.is_multiple_of(LARGE_ROUNDS) {
+                        link.expect_large_probe(sequence);
+                    }
                 }
-                if let Some(sequence) = large(round).filter(|it| it.is_multiple_of(LARGE_INTERVAL)) {
-                    link.on_large_probe(sequence);
+                if let Some(sequence) = large(round).filter(|it| it.is_multiple_of(LARGE_ROUNDS)) {
+                    link.on_large_probe(Some(sequence));
                 }
             }
             assert_eq!(link.symptoms(200), expected[0], "{what}");

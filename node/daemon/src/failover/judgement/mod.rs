@@ -26,7 +26,6 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use compare::{Comparison, Evidence};
-pub use link::LARGE_INTERVAL;
 use log::LogWatch;
 use peer::Peer;
 use raft::LogActivity;
@@ -160,12 +159,16 @@ impl Judge {
         self.peers.get(&node).is_some_and(Peer::takes_reports)
     }
 
+    pub fn loses_large_probes(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.symptoms().any(Symptoms::LARGE_UDP_OUT))
+    }
+
     /// Records a probe. `relays` says that both nodes are gateways, and so exchange large probes.
     pub fn on_probe(&mut self, from: NodeId, path: usize, probe: Probe, relays: bool, growth_ms: u64) {
         self.peers.entry(from).or_default().on_probe(path, probe, relays, growth_ms, self.round);
     }
 
-    pub fn on_large_probe(&mut self, from: NodeId, sequence: u64) {
+    pub fn on_large_probe(&mut self, from: NodeId, sequence: Option<u64>) {
         self.peers.entry(from).or_default().link.on_large_probe(sequence);
     }
 

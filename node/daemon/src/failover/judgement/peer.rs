@@ -44,6 +44,9 @@ impl Peer {
         // A peer sends large probes once it sends reports.
         let expects_large = relays && probe.report.is_some();
         self.link.on_probe(path, (probe.claim.incarnation, probe.sequence), expects_large, round);
+        if probe.has_large {
+            self.link.expect_large_probe(probe.sequence);
+        }
         self.takes_reports = Some(probe.takes_reports);
         self.report = probe.report;
         self.growth_ms = growth_ms;
