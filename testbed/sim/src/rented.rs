@@ -272,6 +272,8 @@ impl Run {
 
     /// The node loses its segments once, and gets them back only after the last relapse.
     fn intermittent_tcp(&mut self) -> Outcome {
+        // Most of the hold-down after a relapse.
+        const HELD_MS: u64 = 24_000;
         let host = self.find(Victim::Follower)?;
         for round in 0..4 {
             self.filter_from(host, Drops::Tcp);
@@ -282,8 +284,12 @@ impl Run {
                 return Err(format!("the node has segments after fault {round}"));
             }
         }
+        self.pass(HELD_MS);
+        if self.0.owned_by(host) > 0 {
+            return Err("the node is not held down after its relapses".into());
+        }
         let wait_ms = self.until("the node gets no segments", |run| run.0.owned_by(host) > 0)?;
-        Ok(format!("its segments return {} ms after the last fault", PERIOD_MS + wait_ms))
+        Ok(format!("its segments return {} ms after the last fault", PERIOD_MS + HELD_MS + wait_ms))
     }
 
     fn write(&mut self) {
