@@ -19,7 +19,7 @@ const ROUND_TRIP: Duration = Duration::from_millis(240);
 /// Two thirds of all logins are relayed.
 const LOGINS: usize = 12;
 
-/// Longer than a probe, and shorter than a relayed IKE_SA_INIT or IKE_AUTH.
+/// Longer than an acknowledgement, and shorter than a relayed IKE_SA_INIT or IKE_AUTH.
 const IKE_LEN_MIN: usize = 250;
 
 fn distant_node(env: &TestEnv) -> Result {
@@ -98,8 +98,9 @@ fn lost_ike(env: &TestEnv) -> Result {
     cluster.wait_rebalanced()?;
     cluster.block_forwarding()?;
     let holder = cluster.holder()?.link();
+    // Some probes are as long, but have the class CS6.
     cluster.fabric.add_rule(&format!(
-        "ip saddr {holder} udp length >= {IKE_LEN_MIN} numgen inc mod 2 == 0 counter drop"
+        "ip saddr {holder} ip dscp != cs6 udp length >= {IKE_LEN_MIN} numgen inc mod 2 == 0 counter drop"
     ))?;
     let mut slowest = Duration::ZERO;
     for _ in 0..LOGINS {
