@@ -46,6 +46,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
             for _ in 0..options.rounds(1, 1) {
                 let times =
                     PartialFixture::start(env, ClusterSpec::default(), fault)?.inject().context(fault)?;
+                env.remove_last_world()?;
                 env.note(format_args!("{fault}: {times:.2?}"));
                 runs.push((times, fault));
             }

@@ -110,9 +110,19 @@ impl TestEnv {
     /// Creates the directory for another test network.
     fn new_world_dir(&self) -> Result<PathBuf> {
         self.worlds.set(self.worlds.get() + 1);
-        let dir = self.path(&format!("world-{}", self.worlds.get()));
+        let dir = self.last_world_dir();
         std::fs::create_dir_all(&dir).context(dir.display())?;
         Ok(dir)
+    }
+
+    /// Deletes the files of the newest test network, which must have ended. A cluster leaves several hundred megabytes.
+    pub fn remove_last_world(&self) -> Result {
+        let dir = self.last_world_dir();
+        std::fs::remove_dir_all(&dir).context(dir.display())
+    }
+
+    fn last_world_dir(&self) -> PathBuf {
+        self.path(&format!("world-{}", self.worlds.get()))
     }
 
     /// Returns a path in the scenario's directory.

@@ -22,10 +22,15 @@ const LARGE_LOST: u32 = 3;
 /// A link with more losses than one burst counts for, among all the probes that are remembered, is not clean.
 const BURST_LOSSES: u32 = 2;
 
+/// Neither is a new link, until this many probes have arrived without a loss, or enough for `LOSSY` have been sent.
+const FIRST_PROBES: u32 = 20;
+
 #[derive(Debug, Default)]
 pub struct Link {
     /// The process that has sent the newest probe, and that probe's number.
     newest: Option<(Incarnation, u64)>,
+    /// The probes that it has sent since the first one arrived.
+    sent: u32,
     /// For each path, a bit for each probe up to the newest, which is the lowest one. It is set if the probe is missing.
     missing: [u128; PATHS_MAX],
     /// The same for the probes that have arrived without their large one, and for those that met a saturated device.
@@ -57,6 +62,7 @@ impl Link {
             self.large_missing = self.large_missing.unbounded_shl(distance);
             self.excused = self.excused.unbounded_shl(distance);
             self.newest = Some(probe);
+            self.sent = self.sent.saturating_add(distance);
             self.probes_without_large = if expects_large { self.probes_without_large + 1 } else { 0 };
         }
         let age = if sequence > newest { 0 } else { distance };
@@ -97,7 +103,9 @@ impl Link {
             return Symptoms::UDP_IN;
         }
         // Everything but the probes takes one path, so the best one counts.
-        let small = self.missing.into_iter().min_by_key(|it| it.count_ones()).unwrap_or(0) >> REORDERED;
+        let missing = self.missing.into_iter().min_by_key(|it| it.count_ones()).unwrap_or(0);
+        let is_measured = self.sent >= if missing == 0 { FIRST_PROBES } else { LOSSY.1 + REORDERED };
+        let small = missing >> REORDERED;
         let (large, counted) = (self.large_missing >> REORDERED, !self.excused >> REORDERED);
         // A run of missing probes counts twice at most: a burst is the lease's concern.
         let losses = small & !(small >> 1 & small >> 2);
@@ -109,7 +117,7 @@ impl Link {
         Symptoms::UDP_OUT.when(!is_recent(self.answered_at, round))
             | Symptoms::LARGE_UDP_IN.when(loses_large || self.probes_without_large >= SYMPTOM_ROUNDS)
             | Symptoms::LOSS_IN.when(is_lossy)
-            | Symptoms::SOME_LOSS_IN.when(losses.count_ones() > BURST_LOSSES || large != 0)
+            | Symptoms::SOME_LOSS_IN.when(!is_measured || losses.count_ones() > BURST_LOSSES || large != 0)
     }
 }
 
@@ -163,6 +171,19 @@ mod tests {
             assert_eq!(link.symptoms(200), expected[0], "{what}");
             link.on_saturation();
             assert_eq!(link.symptoms(200), expected[1], "{what}, saturated");
+        }
+    }
+
+    #[test]
+    fn new_link_is_clean_only_once_it_is_measured() {
+        for (lost, clean_from) in [(None, 20), (Some(18), 64)] {
+            let mut link = Link::default();
+            let is_clean = |round: &u64| {
+                link.on_probe(0, (Incarnation(1), *round), false, *round);
+                link.on_response(*round);
+                link.symptoms(*round) == Symptoms::NONE
+            };
+            assert_eq!((0..200).filter(|round| Some(*round) != lost).find(is_clean), Some(clean_from));
         }
     }
 

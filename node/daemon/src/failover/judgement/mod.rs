@@ -243,9 +243,11 @@ impl Judge {
         let has_report = evidence.reports.contains_key(&leader);
         let works = |voter: &NodeId| has_report && !evidence.of(leader, *voter).any(Symptoms::SEVERE);
         let needed = [leader].into_iter().chain(evidence.voters.iter().flatten().copied().filter(works));
-        let mut links = needed.filter_map(|node| Some((node, self.peers.get(&node)?.measured())));
-        judgement.blocked = links.find(|(_, symptoms)| symptoms.any(Symptoms::BROKEN));
-        judgement.is_connected = judgement.blocked.is_none() && (has_report || !self.takes_reports(leader));
+        let mut peers = needed.filter_map(|node| Some((node, self.peers.get(&node)?)));
+        let mut faults = peers.clone().map(|(node, peer)| (node, peer.measured().only(Symptoms::LINK)));
+        judgement.blocked = faults.find(|(_, symptoms)| *symptoms != Symptoms::NONE);
+        let knows_leader = has_report || !self.takes_reports(leader);
+        judgement.is_connected = knows_leader && peers.all(|(_, peer)| peer.is_link_proven());
     }
 
     fn blame(

@@ -3,7 +3,7 @@
 use raft::state::NodeId;
 
 use super::link::Link;
-use super::{Finding, Observations, SYMPTOM_ROUNDS, Symptoms};
+use super::{Finding, Observations, PROOF_ROUNDS, SYMPTOM_ROUNDS, Symptoms};
 use crate::failover::probe::Probe;
 use crate::proto::NodeReport;
 
@@ -25,6 +25,8 @@ pub struct Peer {
     growth_ms: u64,
     /// The result of the last round.
     symptoms: Symptoms,
+    /// The rounds since the link last had a fault.
+    faultless_rounds: u64,
     /// TCP has worked since the last probe, so the process that sent it still runs.
     is_connected_since_probe: bool,
     failure: Failure,
@@ -69,6 +71,12 @@ impl Peer {
             symptoms |= Symptoms(report.symptoms).only(Symptoms::OWN);
         }
         self.symptoms = symptoms | Symptoms::DOWN.when(seen.down.contains(&peer));
+        self.faultless_rounds = if symptoms.any(Symptoms::LINK) { 0 } else { self.faultless_rounds + 1 };
+    }
+
+    /// Returns whether the link has no fault. If it loses some probes, that takes time to tell.
+    pub fn is_link_proven(&self) -> bool {
+        !self.symptoms.any(Symptoms::LINK | Symptoms::SOME_LOSS) || self.faultless_rounds >= PROOF_ROUNDS
     }
 
     /// Returns the symptoms by which the peer is judged.

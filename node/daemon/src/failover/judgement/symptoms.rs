@@ -31,7 +31,7 @@ impl Symptoms {
     pub const LARGE_UDP_OUT: Symptoms = Symptoms(1 << 15);
     pub const LOSS_IN: Symptoms = Symptoms(1 << 16);
     pub const LOSS_OUT: Symptoms = Symptoms(1 << 17);
-    /// This is no fault, but such a link does not prove that another one is worse.
+    /// The link loses a little, or is too new to tell. This is no fault, but it does not prove that another link is worse.
     pub const SOME_LOSS_IN: Symptoms = Symptoms(1 << 18);
     pub const SOME_LOSS_OUT: Symptoms = Symptoms(1 << 19);
 
@@ -53,7 +53,8 @@ impl Symptoms {
     /// The peer is of no use as a voter.
     pub const SEVERE: Symptoms = Self::union(&[Self::OWN, Self::DOWN, Self::BROKEN]);
     pub const FAULTS: Symptoms = Self::union(&[Self::SEVERE, Self::DEGRADED]);
-    pub const ALL: Symptoms = Self::union(&[Self::FAULTS, Self::SOME_LOSS_IN, Self::SOME_LOSS_OUT]);
+    pub const SOME_LOSS: Symptoms = Self::union(&[Self::SOME_LOSS_IN, Self::SOME_LOSS_OUT]);
+    pub const ALL: Symptoms = Self::union(&[Self::FAULTS, Self::SOME_LOSS]);
     /// Packets that the observer relays to the peer may be lost.
     pub const RELAY: Symptoms = Self::union(&[Self::UDP_OUT, Self::LARGE_UDP_OUT, Self::LOSS_OUT]);
 

@@ -20,12 +20,14 @@ enum Defect {
     Udp(NodeId, NodeId),
     Tcp(NodeId, NodeId),
     Large(NodeId, NodeId),
+    /// One probe in this many is lost.
+    Loss(NodeId, NodeId, u64),
     Disk(NodeId),
     /// The node runs an older release.
     Old(NodeId),
 }
 
-use Defect::{Disk, Large, Old, Tcp, Udp};
+use Defect::{Disk, Large, Loss, Old, Tcp, Udp};
 
 /// Three voters, of which `A` leads.
 struct Judges {
@@ -36,6 +38,12 @@ struct Judges {
 
 impl Judges {
     fn new(is_c_a_witness: bool) -> Judges {
+        let mut judges = Judges::starting(is_c_a_witness);
+        judges.run(SYMPTOM_ROUNDS, &[]);
+        judges
+    }
+
+    fn starting(is_c_a_witness: bool) -> Judges {
         let mut state = State::default();
         let add_c = if is_c_a_witness { Command::AddWitness } else { Command::AddMember };
         let add_b = Command::AddMember(applicant(B.0));
@@ -44,10 +52,7 @@ impl Judges {
         {
             apply(&mut state, command);
         }
-        let mut judges =
-            Judges { state, judges: ALL.map(|node| (node, Judge::new(node, 15))).into(), round: 0 };
-        judges.run(10, &[]);
-        judges
+        Judges { state, judges: ALL.map(|node| (node, Judge::new(node, 15))).into(), round: 0 }
     }
 
     /// Returns each node's last judgement.
@@ -60,7 +65,8 @@ impl Judges {
         self.round += 1;
         let has = |defect| defects.contains(&defect);
         for (from, to) in ALL.into_iter().flat_map(|from| ALL.map(|to| (from, to))) {
-            if from == to || has(Udp(from, to)) {
+            let is_lost = |one_in: u64| has(Loss(from, to, one_in)) && self.round.is_multiple_of(one_in);
+            if from == to || has(Udp(from, to)) || is_lost(3) || is_lost(20) {
                 continue;
             }
             let claim = ProbeClaim {
@@ -201,5 +207,20 @@ fn promotion_needs_links_to_the_leader_and_its_working_voters() {
     ] {
         let judgement = Judges::new(false).run(ROUNDS, defects).remove(&C).unwrap();
         assert_eq!((judgement.blocked, judgement.is_connected), (blocked, blocked.is_none()), "{defects:?}");
+    }
+}
+
+#[test]
+fn new_link_is_proven_early_without_loss_late_with_some_and_never_with_much() {
+    for (defects, expected) in [
+        (&[][..], [false, true, true]),
+        (&[Loss(C, A, 20)], [false, false, true]),
+        (&[Loss(C, A, 3)], [false; 3]),
+        (&[Loss(A, C, 3)], [false; 3]),
+    ] {
+        let mut judges = Judges::starting(false);
+        let mut is_ever_proven =
+            |rounds| (0..rounds).filter(|_| judges.step(defects)[&C].is_connected).count() > 0;
+        assert_eq!([15, 15, ROUNDS].map(&mut is_ever_proven), expected, "{defects:?}");
     }
 }
