@@ -53,6 +53,8 @@ struct Inner {
     echoes: ArcSwap<BTreeMap<NodeId, Symptoms>>,
     /// See `Observations::is_saturated`.
     saturated: AtomicBool,
+    /// The shortest round trip to any peer since the network checks last took it, or `u64::MAX`.
+    shortest_round_trip_ms: AtomicU64,
     /// A fence grant keeps other nodes from acknowledging this node.
     fenced: AtomicBool,
     /// This node is not acknowledged by a majority.
@@ -69,7 +71,7 @@ impl PeerMonitor {
     /// Creates a monitor that knows no peers until heartbeats start.
     pub fn new(suspect_ms: u64, probe_ms: u64) -> PeerMonitor {
         let detector = Mutex::new(Detector::new(suspect_ms, probe_ms));
-        PeerMonitor(Arc::new(Inner { detector, ..Inner::default() }))
+        PeerMonitor(Arc::new(Inner { detector, shortest_round_trip_ms: u64::MAX.into(), ..Inner::default() }))
     }
 
     /// Makes `liveness` name the gateways whose settings are unfit.
@@ -150,6 +152,12 @@ impl PeerMonitor {
     /// Called by the network checks.
     pub fn set_saturated(&self, saturated: bool) {
         self.0.saturated.store(saturated, Ordering::Relaxed);
+    }
+
+    /// Returns the shortest round trip to any peer since the last call, in milliseconds, if one has responded.
+    pub fn take_shortest_round_trip(&self) -> Option<u64> {
+        let ms = self.0.shortest_round_trip_ms.swap(u64::MAX, Ordering::Relaxed);
+        (ms != u64::MAX).then_some(ms)
     }
 
     pub fn echoes(&self) -> Arc<BTreeMap<NodeId, Symptoms>> {
@@ -245,6 +253,8 @@ impl PeerMonitor {
 
     /// Records a heartbeat round. Called by the mesh thread.
     pub fn record_round(&self, isolated: bool, own: OwnStatus) {
+        let nearest_ms = own.lease.round_trips.values().copied().min().unwrap_or(u64::MAX);
+        self.0.shortest_round_trip_ms.fetch_min(nearest_ms, Ordering::Relaxed);
         self.0.own.store(Arc::new(own));
         self.publish(&self.lock());
         self.0.rounds.fetch_add(1, Ordering::Relaxed);

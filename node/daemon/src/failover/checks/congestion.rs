@@ -77,7 +77,8 @@ pub struct ClusterCongestion {
 }
 
 impl ClusterCongestion {
-    /// Returns whether the device is saturated. `round_trip_ms` is that to the nearest peer.
+    /// Returns whether the device is saturated. `round_trip_ms` is the shortest one of the round: a full queue delays
+    /// every probe, and a busy host only some.
     pub fn round(
         &mut self,
         has_loss: [bool; 2],

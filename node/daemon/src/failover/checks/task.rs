@@ -146,7 +146,7 @@ impl Checks {
     async fn round(&mut self) {
         self.round += 1;
         let has_loss = self.ctx.monitor.judgement().loses_on_all_links;
-        let nearest_ms = self.ctx.monitor.own_status().lease.round_trips.values().copied().min();
+        let nearest_ms = self.ctx.monitor.take_shortest_round_trip();
         let traffic = || self.network.cluster_traffic();
         self.ctx
             .monitor
