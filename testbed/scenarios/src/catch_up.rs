@@ -1,12 +1,13 @@
 //! Catching up over a link so slow that one transfer outlasts the transport's timeouts (10 s in profile `ci`).
 
+use crate::partial::expect_none_was_faulty;
 use crate::prelude::*;
 use crate::spare_voters::{member_row, padded_gateway, wait_spare};
 
 scenarios! {
     /// a join by a 3 MB snapshot at 1.6 Mbit/s completes in one transfer and shows progress (tc)
     "catch_up::slow_snapshot" => slow_snapshot,
-    /// a log entry of 1 MB reaches a voter at 600 kbit/s (tc)
+    /// a log entry of 1 MB reaches a voter at 800 kbit/s, which is no fault of that voter (tc)
     "catch_up::slow_append" => slow_append,
 }
 
@@ -97,5 +98,6 @@ fn slow_append(env: &TestEnv) -> Result {
     eventually(TIMEOUT, || has_revision(slow))?;
     env.note(format_args!("replicated after {:.1} s", started.elapsed().as_secs_f64()));
     reported?;
-    wait_spare(&cluster, 1)
+    wait_spare(&cluster, 1)?;
+    expect_none_was_faulty(&cluster)
 }

@@ -93,6 +93,11 @@ fn no_false_moves(env: &TestEnv) -> Result {
         std::thread::sleep(Duration::from_millis(sent_ms).saturating_sub(began.elapsed()));
         socket.send_to(&[0; 1_450], (owner.link(), 9))?;
     }
+    expect_none_was_faulty(cluster)
+}
+
+/// Fails if any node has ever been found faulty.
+pub fn expect_none_was_faulty(cluster: &Cluster) -> Result {
     let found = cluster.events()?.into_iter().find(|(_, event)| event["code"] == "node-faulty");
     ensure!(found.is_none(), "{found:?}");
     Ok(())
