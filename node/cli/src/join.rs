@@ -100,7 +100,7 @@ pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, UserError> {
     let call = call::Join { address: with_port(args.address), token: args.token };
     let (sender, answer) = mpsc::channel();
     std::thread::spawn(move || sender.send(client.call(call, UNLIMITED)));
-    let (mut joined, mut connected_at) = (None, started);
+    let (mut joined, mut polled_at, mut blocked_for) = (None, started, Duration::ZERO);
     loop {
         match joined {
             None => joined = answer.recv_timeout(POLL_INTERVAL).ok().transpose()?,
@@ -118,8 +118,10 @@ pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, UserError> {
         if best.update(&progress) {
             advanced_at = Instant::now();
         }
-        if progress.blocked.is_none() || progress.behind != Some(0) {
-            connected_at = Instant::now();
+        // A lossy link seems to work now and then, so the times add up.
+        let interval = std::mem::replace(&mut polled_at, Instant::now()).elapsed();
+        if progress.blocked.is_some() && progress.behind == Some(0) {
+            blocked_for += interval;
         }
         if report && reported_at.elapsed() >= REPORT_INTERVAL {
             eprintln!("this node {}", progress_text(&progress));
@@ -127,12 +129,12 @@ pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, UserError> {
         }
         let expired = match args.deadline {
             Some(deadline) => started.elapsed() >= deadline,
-            None => advanced_at.elapsed() >= STALL_TIMEOUT || connected_at.elapsed() >= BLOCKED_TIMEOUT,
+            None => advanced_at.elapsed() >= STALL_TIMEOUT || blocked_for >= BLOCKED_TIMEOUT,
         };
         if let Some(blocked) = progress.blocked.as_ref().filter(|_| expired) {
             return Err(UserError::timed_out("this node cannot complete its join")
                 .why(blocked.clone())
-                .hint("let TCP and UDP pass between all nodes on the port of `advertise`; the daemon then continues")
+                .hint("repair that link: it must carry TCP and UDP on the port of `advertise`; the daemon then continues")
                 .hint("run the same command again to keep waiting"));
         }
         if expired {

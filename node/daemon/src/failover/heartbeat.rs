@@ -380,8 +380,8 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         self.judge.takes_reports(to) && self.relays_to(to, &self.source.state())
     }
 
-    fn loses_large_probes(&self, to: NodeId) -> bool {
-        self.judge.loses_large_probes(to)
+    fn needs_frequent_large_probes(&self, to: NodeId) -> bool {
+        !self.source.state().sas().is_empty() || self.judge.loses_large_probes(to)
     }
 
     fn sequence(&self) -> u64 {

@@ -249,9 +249,7 @@ impl Mesh {
 
     /// Returns the path for packets to a node, either direct or by the detour.
     pub fn path_or_detour(&self, to: NodeId) -> Option<PeerPath> {
-        let peers = self.0.shared.peers.load();
-        let path_to = |node| peers.get(&node)?.path_for_packets();
-        path_to(self.0.shared.detour.load().next_hop(to)).or_else(|| path_to(to))
+        self.path(self.0.shared.detour.load().next_hop(to)).or_else(|| self.path(to))
     }
 
     /// Sets whether relayed IKE messages ask for an acknowledgement, which all nodes must understand.

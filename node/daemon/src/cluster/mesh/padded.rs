@@ -17,10 +17,14 @@ pub const LARGE_ROUNDS: u64 = 4;
 /// The rounds for which large probes stay frequent.
 const FREQUENT_ROUNDS: u64 = 128;
 
+/// The first rounds of a link, which all have a large probe, so that a join need not wait long for its proof.
+const FIRST_ROUNDS: u64 = 24;
+
 /// Decides which padded probes a peer gets. Only frequent ones show partial loss in time, but they take 165 kbit/s. So they
-/// are sent only while packets are relayed, or large probes are lost.
+/// are sent only on a new link, while the cluster has tunnels, and while large probes are lost.
 #[derive(Debug, Default)]
 pub struct Schedule {
+    rounds: u64,
     frequent_until: u64,
 }
 
@@ -31,14 +35,16 @@ pub struct Due {
 }
 
 impl Schedule {
-    /// `is_in_use` says that frequent probes are needed, and `fits` that the last probe of the route's MTU was answered.
-    pub fn on_round(&mut self, round: u64, is_in_use: bool, fits: bool) -> Due {
-        if is_in_use {
+    /// `is_needed` asks for frequent probes, and `fits` says that the last probe of the route's MTU was answered.
+    pub fn on_round(&mut self, round: u64, is_needed: bool, fits: bool) -> Due {
+        self.rounds += 1;
+        let is_new = self.rounds <= FIRST_ROUNDS;
+        if is_needed || is_new {
             self.frequent_until = round + FREQUENT_ROUNDS;
         }
         let full_size = round.is_multiple_of(FULL_SIZE_ROUNDS);
         let is_frequent = round < self.frequent_until && round.is_multiple_of(LARGE_ROUNDS);
-        Due { large: is_frequent || full_size && !fits, full_size }
+        Due { large: is_new || is_frequent || full_size && !fits, full_size }
     }
 }
 
@@ -79,12 +85,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn idle_link_that_carries_its_mtu_gets_no_large_probes() {
-        for (is_in_use, fits, expected) in [(false, true, 0), (false, false, 4), (true, true, 16)] {
+    fn proven_link_that_carries_its_mtu_gets_large_probes_only_when_needed() {
+        for (is_needed, fits, expected) in [(false, true, 0), (false, false, 4), (true, true, 16)] {
             let mut schedule = Schedule::default();
-            let large =
-                (1..=64).filter(|round| schedule.on_round(*round, is_in_use && *round == 1, fits).large);
-            assert_eq!(large.count(), expected);
+            let mut has_large =
+                |round: &u64| schedule.on_round(*round, is_needed && *round == 201, fits).large;
+            let counts = [1..=24, 25..=200, 201..=264].map(|rounds| rounds.filter(&mut has_large).count());
+            assert_eq!([counts[0], counts[2]], [24, expected]);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 use arc_swap::ArcSwapOption;
 use crypto::Secret;
@@ -69,7 +69,6 @@ pub(super) struct Peer {
     bundle_len: AtomicUsize,
     /// The time at which `bundle_len` expires.
     bundles_until: AtomicU64,
-    has_relayed: AtomicBool,
 }
 
 impl Peer {
@@ -122,20 +121,6 @@ impl Peer {
     /// Returns the current path, once there is a session.
     pub fn path(&self) -> Option<PeerPath> {
         self.path_at(self.current.load(Relaxed))
-    }
-
-    /// The same, for packets that are relayed.
-    pub fn path_for_packets(&self) -> Option<PeerPath> {
-        // A store for each batch would move the cache line between the workers.
-        if !self.has_relayed.load(Relaxed) {
-            self.has_relayed.store(true, Relaxed);
-        }
-        self.path()
-    }
-
-    /// Returns whether packets were relayed since the last call.
-    pub fn take_has_relayed(&self) -> bool {
-        self.has_relayed.swap(false, Relaxed)
     }
 
     pub fn path_at(&self, index: usize) -> Option<PeerPath> {

@@ -77,8 +77,8 @@ pub trait HeartbeatHandler: Send {
         false
     }
 
-    /// Returns whether the link to `to` loses large frames.
-    fn loses_large_probes(&self, _to: NodeId) -> bool {
+    /// Returns whether partial loss of large frames on the link to `to` must show at once.
+    fn needs_frequent_large_probes(&self, _to: NodeId) -> bool {
         false
     }
 
@@ -308,7 +308,7 @@ impl MeshLoop {
         self.rounds += 1;
         let mut padded = Vec::new();
         for (&node, peer) in peers.iter() {
-            let due = self.padded_probes_due(node, peer);
+            let due = self.padded_probes_due(node);
             padded.extend((due != Due::default()).then_some((node, peer, due)));
             let probe = self.heartbeat.probe(node, due.large, now);
             for index in 0..peer.addresses.len() {
@@ -334,15 +334,15 @@ impl MeshLoop {
         }
     }
 
-    fn padded_probes_due(&mut self, node: NodeId, peer: &Peer) -> Due {
+    fn padded_probes_due(&mut self, node: NodeId) -> Due {
         let Some(selector) = self.selectors.get(&node).filter(|_| self.heartbeat.wants_large_probes(node))
         else {
             return Due::default();
         };
-        let is_in_use = peer.take_has_relayed() || self.heartbeat.loses_large_probes(node);
+        let is_needed = self.heartbeat.needs_frequent_large_probes(node);
         self.schedules.entry(node).or_default().on_round(
             self.rounds,
-            is_in_use,
+            is_needed,
             selector.has_large_response(),
         )
     }

@@ -104,7 +104,9 @@ impl Link {
         }
         // Everything but the probes takes one path, so the best one counts.
         let missing = self.missing.into_iter().min_by_key(|it| it.count_ones()).unwrap_or(0);
-        let is_measured = self.sent >= if missing == 0 { FIRST_PROBES } else { LOSSY.1 + REORDERED };
+        // The large probe of the newest round may be on its way.
+        let has_lost_none = missing == 0 && self.large_missing <= 1;
+        let is_measured = self.sent >= if has_lost_none { FIRST_PROBES } else { LOSSY.1 + REORDERED };
         let small = missing >> REORDERED;
         let (large, counted) = (self.large_missing >> REORDERED, !self.excused >> REORDERED);
         // A run of missing probes counts twice at most: a burst is the lease's concern.
@@ -176,11 +178,16 @@ mod tests {
 
     #[test]
     fn new_link_is_clean_only_once_it_is_measured() {
-        for (lost, clean_from) in [(None, 20), (Some(18), 64)] {
+        for (lost, lost_large, clean_from) in [(None, None, 20), (Some(18), None, 64), (None, Some(18), 146)]
+        {
             let mut link = Link::default();
             let is_clean = |round: &u64| {
                 link.on_probe(0, (Incarnation(1), *round), false, *round);
                 link.on_response(*round);
+                link.expect_large_probe(*round);
+                if Some(*round) != lost_large {
+                    link.on_large_probe(Some(*round));
+                }
                 link.symptoms(*round) == Symptoms::NONE
             };
             assert_eq!((0..200).filter(|round| Some(*round) != lost).find(is_clean), Some(clean_from));

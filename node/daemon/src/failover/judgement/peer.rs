@@ -3,7 +3,7 @@
 use raft::state::NodeId;
 
 use super::link::Link;
-use super::{Finding, Observations, PROOF_ROUNDS, SYMPTOM_ROUNDS, Symptoms};
+use super::{Finding, Observations, SYMPTOM_ROUNDS, Symptoms};
 use crate::failover::probe::Probe;
 use crate::proto::NodeReport;
 
@@ -15,6 +15,9 @@ const MEASURED: [Symptoms; 5] = [
     Symptoms::LOSS_IN,
     Symptoms::SOME_LOSS_IN,
 ];
+
+/// The rounds without a fault that prove a link with some loss. `Link` remembers half as many, so one lucky sample does not.
+const FAULTLESS_ROUNDS: u64 = 256;
 
 #[derive(Debug, Default)]
 pub struct Peer {
@@ -62,7 +65,7 @@ impl Peer {
         // A takeover would move the load too. If the log stalls as well, that is a symptom of its own.
         if seen.is_saturated || self.report(round).is_some_and(|report| report.is_saturated) {
             self.link.on_saturation();
-            echo = echo.only(Symptoms::TCP_OUT);
+            echo = Symptoms::NONE;
         }
         let mut symptoms = self.link.symptoms(round) | echo;
         if let Some(report) = self.report(round) {
@@ -76,7 +79,7 @@ impl Peer {
 
     /// Returns whether the link has no fault. If it loses some probes, that takes time to tell.
     pub fn is_link_proven(&self) -> bool {
-        !self.symptoms.any(Symptoms::LINK | Symptoms::SOME_LOSS) || self.faultless_rounds >= PROOF_ROUNDS
+        !self.symptoms.any(Symptoms::LINK | Symptoms::SOME_LOSS) || self.faultless_rounds >= FAULTLESS_ROUNDS
     }
 
     /// Returns the symptoms by which the peer is judged.

@@ -221,6 +221,6 @@ fn new_link_is_proven_early_without_loss_late_with_some_and_never_with_much() {
         let mut judges = Judges::starting(false);
         let mut is_ever_proven =
             |rounds| (0..rounds).filter(|_| judges.step(defects)[&C].is_connected).count() > 0;
-        assert_eq!([15, 15, ROUNDS].map(&mut is_ever_proven), expected, "{defects:?}");
+        assert_eq!([15, 15, 2 * ROUNDS].map(&mut is_ever_proven), expected, "{defects:?}");
     }
 }
