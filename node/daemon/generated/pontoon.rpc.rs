@@ -792,6 +792,8 @@ pub struct NodeReport {
     pub peers: ::prost::alloc::collections::BTreeMap<u64, u32>,
     #[prost(bool, tag = "8")]
     pub is_saturated: bool,
+    #[prost(bool, tag = "9")]
+    pub serves_nothing: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoutedIndex {

@@ -48,6 +48,9 @@ fn taken_out(env: &TestEnv, resource: Resource, direction: Direction, role: Role
         node.wait_raised("no-spare-node", "warning")?;
         node.wait_ready()?;
     }
+    if resource == Resource::Disk {
+        expect_exit(cluster.node(victim), &["leave"], 1, "pontoon members remove")?;
+    }
     partial.repair()?;
     expect_recovery(&partial.fixture.cluster)
 }

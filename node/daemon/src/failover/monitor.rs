@@ -15,7 +15,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, Guard};
 use ipsec::types::{Incarnation, Millis, Segment};
 use node_io::clock::{Clock, SystemClock};
-use raft::state::{NodeId, State};
+use raft::state::{Draining, NodeId, State};
 use raft::transport::{LinkState, Peers};
 use raft::{Cluster, Probes};
 use tokio::sync::watch;
@@ -129,7 +129,7 @@ impl PeerMonitor {
     }
 
     /// Returns whether the leader should take over from `node` although it responds. If that would end the node's tunnels
-    /// or their connections, the node has time to recover while it may still carry them.
+    /// or their connections, the node has time to recover while it may still carry them, unless it is being drained.
     pub fn must_replace(&self, state: &State, node: NodeId) -> bool {
         let Some(fault) = self.judgement().faulty.get(&node).copied().filter(|fault| fault.is_due) else {
             return false;
@@ -142,7 +142,8 @@ impl PeerMonitor {
             (has_nat, !owned().any(|segment| segment == Segment(0)))
         };
         let may_carry_traffic = !(needs_relay && fault.symptoms.any(Symptoms::UDP | Symptoms::LARGE_UDP));
-        fault.is_overdue || !has_bound_tunnels || !may_carry_traffic
+        let is_draining = state.members().get(node).is_some_and(|member| member.draining != Draining::No);
+        !(has_bound_tunnels && may_carry_traffic && fault.may_keep_tunnels) || is_draining
     }
 
     pub fn is_saturated(&self) -> bool {

@@ -152,6 +152,7 @@ mod tests {
             symptoms: 1,
             peers,
             is_saturated: true,
+            serves_nothing: false,
         };
         let reporting = Probe { takes_reports: true, has_large: true, report: Some(report), ..probe.clone() };
         assert_eq!(Probe::decode(&golden::same("mesh/probe.v6.bin", &reporting.encode())), Some(reporting));

@@ -88,8 +88,8 @@ pub struct Fault {
     pub symptoms: Symptoms,
     /// The observer leads, and the symptoms persist.
     pub is_due: bool,
-    /// The fault has lasted for `PATIENCE_MS`.
-    pub is_overdue: bool,
+    /// The node still holds its lease, and the fault has not lasted for `PATIENCE_MS`.
+    pub may_keep_tunnels: bool,
 }
 
 /// The inputs of one heartbeat round.
@@ -120,6 +120,8 @@ pub struct Judge {
     round: u64,
     peers: BTreeMap<NodeId, Peer>,
     log: LogWatch,
+    /// The last round in which this node served.
+    served_at: u64,
     report: NodeReport,
     blames: BTreeMap<NodeId, Blame>,
     saturation: Finding,
@@ -224,6 +226,9 @@ impl Judge {
 
         let of_leader = leader.and_then(|leader| self.peers.get(&leader));
         let of_leader = of_leader.filter(|peer| !peer.symptoms().any(Symptoms::LINK | Symptoms::DOWN));
+        if seen.serves {
+            self.served_at = round;
+        }
         self.report = NodeReport {
             term: own.0,
             leader: own.1,
@@ -233,6 +238,7 @@ impl Judge {
             symptoms: self.log.on_round(&log, of_leader.and_then(|peer| peer.report(round))).0,
             peers: entries,
             is_saturated: seen.is_saturated,
+            serves_nothing: round - self.served_at >= SYMPTOM_ROUNDS,
         };
         leader
     }
@@ -273,12 +279,15 @@ impl Judge {
                 );
                 (blame.observer, blame.symptoms) = found.unwrap_or((blame.observer, blame.symptoms));
             }
-            let is_heard = self.peers.get(&node).is_none_or(|peer| peer.link.is_heard(self.round));
+            let peer = self.peers.get(&node);
+            let is_heard = peer.is_none_or(|peer| peer.link.is_heard(self.round));
             if let Some(proven_at) = blame.finding.proven_at.filter(|_| is_heard) {
                 let is_due = found.is_some_and(|(observer, _)| Some(observer) == leader);
-                let is_overdue = (self.round - proven_at) * self.round_ms >= PATIENCE_MS;
+                let report = peer.map_or(Some(&self.report), |peer| peer.report(self.round));
+                let serves = report.is_none_or(|report| !report.serves_nothing);
+                let may_keep_tunnels = serves && (self.round - proven_at) * self.round_ms < PATIENCE_MS;
                 let Blame { observer, symptoms, .. } = *blame;
-                judgement.faulty.insert(node, Fault { observer, symptoms, is_due, is_overdue });
+                judgement.faulty.insert(node, Fault { observer, symptoms, is_due, may_keep_tunnels });
             }
         }
         self.blames.retain(|node, blame| blame.finding.level > 0 && seen.members.get(*node).is_some());

@@ -23,11 +23,13 @@ enum Defect {
     /// One probe in this many is lost.
     Loss(NodeId, NodeId, u64),
     Disk(NodeId),
+    /// The node serves although it has another defect.
+    Serving(NodeId),
     /// The node runs an older release.
     Old(NodeId),
 }
 
-use Defect::{Disk, Large, Loss, Old, Tcp, Udp};
+use Defect::{Disk, Large, Loss, Old, Serving, Tcp, Udp};
 
 /// Three voters, of which `A` leads.
 struct Judges {
@@ -112,7 +114,7 @@ impl Judges {
                 echoes: &echoes,
                 down: &ALL.into_iter().filter(|from| has(Udp(*from, me))).collect(),
                 is_available: true,
-                serves: false,
+                serves: has(Serving(me)),
                 is_saturated: false,
                 growth_ms: 0,
             };
@@ -168,6 +170,21 @@ fn shared_stall_blames_no_node_although_the_disks_return_one_after_another() {
         for _ in 0..rounds {
             assert!(judges.step(&defects).values().all(|judgement| judgement.faulty.is_empty()));
         }
+    }
+}
+
+#[test]
+fn faulty_node_may_keep_its_tunnels_only_while_it_serves() {
+    let mut judges = Judges::new(false);
+    for (what, rounds, serves, expected) in [
+        ("a stall", ROUNDS, true, true),
+        ("a lapse of the lease", SYMPTOM_ROUNDS / 2, false, true),
+        ("no lease", SYMPTOM_ROUNDS, false, false),
+        ("a lease again", 5, true, true),
+        ("a long stall", PATIENCE_MS / 15, true, false),
+    ] {
+        let defects = [Disk(C), Serving(if serves { C } else { A })];
+        assert_eq!(judges.run(rounds, &defects)[&A].faulty[&C].may_keep_tunnels, expected, "{what}");
     }
 }
 
