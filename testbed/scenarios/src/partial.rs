@@ -49,7 +49,7 @@ fn taken_out(env: &TestEnv, resource: Resource, direction: Direction, role: Role
         node.wait_ready()?;
     }
     if resource == Resource::Disk {
-        expect_exit(cluster.node(victim), &["leave"], 1, "pontoon members remove")?;
+        expect_exit(cluster.node(victim), &["leave"], TIMED_OUT, "pontoon members remove")?;
     }
     partial.repair()?;
     expect_recovery(&partial.fixture.cluster)

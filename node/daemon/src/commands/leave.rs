@@ -31,7 +31,6 @@ use crate::commands::membership::{LOSE_QUORUM, check_not_last_gateway};
 use crate::commands::recover::with_majority_hints;
 use crate::daemon::Daemon;
 use crate::daemon::node::Node;
-use crate::failover::judgement::Symptoms;
 use crate::overview::Overview;
 
 /// Interval for polling or retrying a step.
@@ -60,28 +59,13 @@ impl Handle<call::Leave> for Daemon {
         let call::Leave { deadline_ms, accept_risk } = call;
         let timeout = Duration::from_millis(deadline_ms);
         match self.cluster() {
-            Some(cluster) => {
-                self.check_disk_works(cluster.node())?;
-                self.leave_context(&cluster).leave(timeout, &accept_risk).await
-            }
+            Some(cluster) => self.leave_context(&cluster).leave(timeout, &accept_risk).await,
             None => Ok(api::Left { node: self.config.name.clone(), cluster: None, voters: 0, spare: 0 }),
         }
     }
 }
 
 impl Node {
-    /// Fails if this node is faulty because its disk stalls. It would learn of none of the steps.
-    fn check_disk_works(&self, me: NodeId) -> ControlResult<()> {
-        let judgement = self.peer_monitor.judgement();
-        if judgement.faulty.contains_key(&me) && judgement.own.any(Symptoms::DISK) {
-            let name = &self.config.name;
-            return Err(UserError::failed(format!("{name} cannot leave the cluster by itself"))
-                .why("it cannot flush its log (a stalled disk or storage network)")
-                .hint(format!("pontoon members remove {name}   (on another node)")));
-        }
-        Ok(())
-    }
-
     pub fn leave_context(&self, cluster: &Cluster) -> LeaveContext {
         LeaveContext {
             name: self.config.name.clone(),

@@ -381,7 +381,9 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
     }
 
     fn needs_frequent_large_probes(&self, to: NodeId) -> bool {
-        !self.source.state().sas().is_empty() || self.judge.loses_large_probes(to)
+        let state = self.source.state();
+        let both_serve = || [self.parts.me, to].into_iter().all(|node| takeover::serves(&state, node));
+        !state.sas().is_empty() && both_serve() || self.judge.loses_large_probes(to)
     }
 
     fn sequence(&self) -> u64 {

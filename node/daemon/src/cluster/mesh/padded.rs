@@ -21,7 +21,7 @@ const FREQUENT_ROUNDS: u64 = 128;
 const FIRST_ROUNDS: u64 = 24;
 
 /// Decides which padded probes a peer gets. Only frequent ones show partial loss in time, but they take 165 kbit/s. So they
-/// are sent only on a new link, while the cluster has tunnels, and while large probes are lost.
+/// are sent only on a new link, between the owners of segments while tunnels exist, and while large probes are lost.
 #[derive(Debug, Default)]
 pub struct Schedule {
     rounds: u64,

@@ -29,6 +29,7 @@ use self::arguments::{argument, fit, printable};
 use crate::audit::has_trail;
 use crate::cluster::propose::propose_idempotent;
 use crate::daemon::Daemon;
+use crate::failover::judgement::Symptoms;
 
 /// Time after which a record that may be committed later goes to the backlog.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -77,6 +78,7 @@ impl Daemon {
         must_commit: bool,
         work: BoxFuture<'_, ControlResult<Response>>,
     ) -> ControlResult<Response> {
+        self.check_disk_works()?;
         let committed = self.begin_record(&record, must_commit).await;
         let result = match &committed {
             Ok(_) => details::RUNNING.scope(record.clone(), work).await,
@@ -90,6 +92,24 @@ impl Daemon {
             self.audit.backlog.add(record).await;
         }
         result
+    }
+
+    /// Fails if this node is faulty because its disk stalls. Both the log and the backlog would wait for that disk.
+    fn check_disk_works(&self) -> ControlResult<()> {
+        let judgement = self.peer_monitor.judgement();
+        let is_faulty = self.cluster().is_some_and(|cluster| judgement.faulty.contains_key(&cluster.node()));
+        if is_faulty && judgement.own.any(Symptoms::DISK) {
+            let name = &self.config.name;
+            return Err(UserError::timed_out(format!(
+                "{name} cannot record the command; nothing was changed"
+            ))
+            .why("it cannot flush its log (a stalled disk or storage network)")
+            .hint("run the command on another node")
+            .hint(format!(
+                "pontoon members remove {name} --accept-risk node-is-up   (there, instead of `leave`)"
+            )));
+        }
+        Ok(())
     }
 
     /// Logs and stores a record before its change. Returns whether it is committed.
