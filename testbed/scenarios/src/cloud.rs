@@ -203,7 +203,7 @@ fn hook(env: &TestEnv) -> Result {
     cluster.machine(holder).address(OUTER_DEVICE, &format!("{SERVICE}/32"))?;
     let client = cluster.start_client(&Settings::default())?;
     client.connect(&Connection::ipv4_client(ALICE))?;
-    let segment = cluster.segment_of(&client.only_sa(ALICE)?)?;
+    let segment = cluster.movable_segment(&client, ALICE)?;
     cluster.move_segment(segment, cluster.other_than(&[cluster.holder()?])?)?;
     transfer_both_ways(&cluster.client, server(false), MIB / 4).context("through the holder")?;
     client.rekey_ike(ALICE).context("through the holder")?;

@@ -56,11 +56,7 @@ fn check_discovery(mut cluster: Cluster, steering: &str) -> Result {
     }
     let (peer, client) = connect(&cluster)?;
     drop_fragments(&cluster, &peer)?;
-    // Segment 0 must stay at the entry node.
-    while segment(&cluster, &client)? == 0 {
-        client.terminate(ALICE)?;
-        client.initiate(ALICE)?;
-    }
+    cluster.movable_segment(&client, ALICE)?;
     let others = cluster.others(entry);
     move_tunnel(&cluster, &client, others[0])?;
     download(&cluster, &peer).context("before the takeover")?;

@@ -84,7 +84,7 @@ fn no_false_moves(env: &TestEnv) -> Result {
     cluster.block_forwarding()?;
     let (holder, owner) = (cluster.leader()?, cluster.follower()?);
     cluster.move_segment(0, holder)?;
-    cluster.move_segment(fixture.segment()?, owner)?;
+    cluster.move_segment(cluster.movable_segment(&fixture.client, ALICE)?, owner)?;
     cluster.machine(holder).ip(&format!("link set {LINK_DEVICE} mtu 9000"))?;
     std::thread::sleep(OBSERVATION);
     http::download(&cluster.client, Job::new(server(false), MIB, 4))?;

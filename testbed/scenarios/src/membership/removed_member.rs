@@ -92,14 +92,9 @@ fn record_datagrams(fixture: &ClusterFixture, from: Edge, to: Edge) -> Result<Ve
     let cluster = &fixture.cluster;
     cluster.wait_rebalanced()?;
     cluster.block_forwarding()?;
-    // Segment 0 carries the service addresses, so the tunnel must be in another.
-    let segment = || fixture.segment();
-    while segment()? == 0 {
-        fixture.client.terminate(ALICE)?;
-        fixture.client.initiate(ALICE)?;
-    }
+    let segment = cluster.movable_segment(&fixture.client, ALICE)?;
     cluster.move_segment(0, from)?;
-    cluster.move_segment(segment()?, to)?;
+    cluster.move_segment(segment, to)?;
     let capture = cluster.capture(SnapLen::Whole)?;
     (0..COPIES).try_for_each(|_| fixture.ping())?;
 

@@ -4,13 +4,27 @@ use testbed_support::ensure;
 use testbed_support::outcome::{Context, Result};
 
 use super::{Cluster, Edge, SETTLE_TIMEOUT};
+use crate::charon::Charon;
 use crate::world::eventually;
 use crate::world::fabric::Net;
+
+const RECONNECTS_MAX: usize = 5;
 
 impl Cluster {
     /// Returns the node that holds the service addresses in mode `announce`.
     pub fn holder(&self) -> Result<Edge> {
         self.placement()?.first().and_then(|place| place.owner).context("segment 0 has no owner")
+    }
+
+    /// Returns the segment of a tunnel, which reconnects while it is in segment 0. That one would take the service addresses along.
+    pub fn movable_segment(&self, client: &Charon, connection: &str) -> Result<u64> {
+        for _ in 0..RECONNECTS_MAX {
+            match self.segment_of(&client.only_sa(connection)?)? {
+                0 => client.terminate(connection).and_then(|()| client.initiate(connection))?,
+                segment => return Ok(segment),
+            }
+        }
+        Err("the tunnel stays in segment 0".into())
     }
 
     /// Drops all frames between nodes on the outside and inside networks until `heal`, as a private VLAN does.
