@@ -9,6 +9,8 @@ scenarios! {
     "catch_up::slow_snapshot" => slow_snapshot,
     /// a log entry of 1 MB reaches a voter at 800 kbit/s, which is no fault of that voter (tc)
     "catch_up::slow_append" => slow_append,
+    /// a third node joins over 560 kbit/s, which its probes must not overload (tc)
+    "catch_up::thin_join" => thin_join,
 }
 
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -100,4 +102,12 @@ fn slow_append(env: &TestEnv) -> Result {
     reported?;
     wait_spare(&cluster, 1)?;
     expect_none_was_faulty(&cluster)
+}
+
+fn thin_join(env: &TestEnv) -> Result {
+    let spec = ClusterSpec { members: Some(2), ..ClusterSpec::relaxed() };
+    let mut cluster = Cluster::start(env, spec, &Gateway::default().toml())?;
+    let joiner = Edge::named("edge-3")?;
+    cluster.throttle(joiner, "560kbit", Duration::from_millis(100))?;
+    cluster.join(joiner)
 }

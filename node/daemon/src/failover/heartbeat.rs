@@ -380,6 +380,10 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         self.judge.takes_reports(to) && self.relays_to(to, &self.source.state())
     }
 
+    fn round_trip_ms(&self, to: NodeId) -> Option<u64> {
+        self.length.report().round_trips.get(&to).copied()
+    }
+
     fn needs_frequent_large_probes(&self, to: NodeId) -> bool {
         let state = self.source.state();
         let both_serve = || [self.parts.me, to].into_iter().all(|node| takeover::serves(&state, node));

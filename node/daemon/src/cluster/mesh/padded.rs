@@ -20,12 +20,19 @@ const FREQUENT_ROUNDS: u64 = 128;
 /// The first rounds of a link, which all have a large probe, so that a join need not wait long for its proof.
 const FIRST_ROUNDS: u64 = 24;
 
+/// The rise of the round trip that shows a queue. A large probe takes as long at 512 kbit/s.
+const QUEUEING_MS: u64 = 20;
+
 /// Decides which padded probes a peer gets. Only frequent ones show partial loss in time, but they take 165 kbit/s. So they
 /// are sent only on a new link, between the owners of segments while tunnels exist, and while large probes are lost.
+/// They pause while the link has a queue, because they must not cause the loss that they measure.
 #[derive(Debug, Default)]
 pub struct Schedule {
     rounds: u64,
     frequent_until: u64,
+    paused_until: u64,
+    /// The shortest round trip. It rises slowly, so that it follows a change of the network.
+    empty_queue_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,6 +42,16 @@ pub struct Due {
 }
 
 impl Schedule {
+    /// Records the present round trip to the peer.
+    pub fn on_round_trip(&mut self, round: u64, round_trip_ms: u64) {
+        let rise_ms = u64::from(round.is_multiple_of(FREQUENT_ROUNDS));
+        let empty_queue_ms = self.empty_queue_ms.map_or(round_trip_ms, |ms| round_trip_ms.min(ms + rise_ms));
+        self.empty_queue_ms = Some(empty_queue_ms);
+        if round_trip_ms >= empty_queue_ms + QUEUEING_MS {
+            self.paused_until = round + FREQUENT_ROUNDS;
+        }
+    }
+
     /// `is_needed` asks for frequent probes, and `fits` says that the last probe of the route's MTU was answered.
     pub fn on_round(&mut self, round: u64, is_needed: bool, fits: bool) -> Due {
         self.rounds += 1;
@@ -44,7 +61,8 @@ impl Schedule {
         }
         let full_size = round.is_multiple_of(FULL_SIZE_ROUNDS);
         let is_frequent = round < self.frequent_until && round.is_multiple_of(LARGE_ROUNDS);
-        Due { large: is_new || is_frequent || full_size && !fits, full_size }
+        let has_room = round >= self.paused_until;
+        Due { large: (is_new || is_frequent) && has_room || full_size && !fits, full_size }
     }
 }
 
@@ -92,6 +110,19 @@ mod tests {
                 |round: &u64| schedule.on_round(*round, is_needed && *round == 201, fits).large;
             let counts = [1..=24, 25..=200, 201..=264].map(|rounds| rounds.filter(&mut has_large).count());
             assert_eq!([counts[0], counts[2]], [24, expected]);
+        }
+    }
+
+    #[test]
+    fn queue_pauses_the_frequent_probes_and_distance_does_not() {
+        for (round_trips_ms, expected) in [([1, 1], 32), ([80, 90], 32), ([1, 30], 0)] {
+            let mut schedule = Schedule::default();
+            let mut has_large = |round: &u64| {
+                schedule.on_round_trip(*round, round_trips_ms[usize::from(*round == 101)]);
+                schedule.on_round(*round, true, true).large
+            };
+            let counts = [1..=100, 101..=228, 229..=356].map(|rounds| rounds.filter(&mut has_large).count());
+            assert_eq!(counts[1..], [expected, 32], "{round_trips_ms:?}");
         }
     }
 

@@ -77,6 +77,11 @@ pub trait HeartbeatHandler: Send {
         false
     }
 
+    /// Returns the round trip to `to` in milliseconds, if it responds.
+    fn round_trip_ms(&self, _to: NodeId) -> Option<u64> {
+        None
+    }
+
     /// Returns whether partial loss of large frames on the link to `to` must show at once.
     fn needs_frequent_large_probes(&self, _to: NodeId) -> bool {
         false
@@ -340,11 +345,11 @@ impl MeshLoop {
             return Due::default();
         };
         let is_needed = self.heartbeat.needs_frequent_large_probes(node);
-        self.schedules.entry(node).or_default().on_round(
-            self.rounds,
-            is_needed,
-            selector.has_large_response(),
-        )
+        let schedule = self.schedules.entry(node).or_default();
+        if let Some(round_trip_ms) = self.heartbeat.round_trip_ms(node) {
+            schedule.on_round_trip(self.rounds, round_trip_ms);
+        }
+        schedule.on_round(self.rounds, is_needed, selector.has_large_response())
     }
 
     fn send_padded_probes(&mut self, node: NodeId, peer: &Peer, due: Due) {

@@ -100,7 +100,9 @@ impl Symptoms {
             .map(|way| format!("many frames {way} are lost (a cable, a switch port or congestion)"));
         let large = || {
             let way = direction(Self::LARGE_UDP_IN).or_else(|| direction(Self::LARGE_TCP_IN))?;
-            Some(format!("large frames {way} are lost (an MTU that the network does not carry)"))
+            Some(format!(
+                "large frames {way} are lost (an MTU that the network does not carry, or a full link)"
+            ))
         };
         // Heavy loss and a wrong MTU also break connections, so the first finding is the cause.
         let finding = own(Self::DISK, "cannot flush its log (a stalled disk or storage network)")
