@@ -22,12 +22,13 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::{StartHandshake, TlsStream};
 
 use super::configs::TlsConfigs;
+use super::context::{Authenticated, LinksContext};
 use super::counters::LinkRefusal;
 use super::descriptor::raise_stream;
 use super::frame::{self, FrameError, GREETING_LEN_MAX};
 use super::message::{Body, Frame, Hello, Welcome};
 use super::slots::{Slot, Slots};
-use super::tls::{ALPN_JOIN, ALPN_MEMBER, Authenticated, LinksContext, VERSION, tls_reason};
+use super::tls::{ALPN_JOIN, ALPN_MEMBER, VERSION, tls_reason};
 use super::wire::NO_REQUEST;
 use super::{BoxFuture, Lane, dial, notice, serve};
 use crate::pki;

@@ -30,13 +30,14 @@ use tokio_rustls::client::TlsStream;
 
 use super::Lane;
 use super::configs::KEYS_CHANGED;
+use super::context::{Authenticated, LinksContext, SHUTTING_DOWN};
 use super::frame::{self, GREETING_LEN_MAX};
 use super::lanes::Lanes;
 use super::message::{Body, Frame, Hello, Welcome};
 use super::pacing::Pacer;
 use super::paths::PathState;
 use super::peers::LinkState;
-use super::tls::{Authenticated, LinksContext, SHUTTING_DOWN, VERSION, tls_reason};
+use super::tls::{VERSION, tls_reason};
 use super::wire::{NO_REQUEST, Wire};
 use crate::pki;
 use crate::state::{NodeId, addresses, supported_version};

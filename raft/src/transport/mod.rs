@@ -3,7 +3,8 @@
 //! ```text
 //!   openraft ──> adapter::network ──> Links::link(to, lane) ──> Link::call ~~~~> Cluster::serve ──> openraft
 //!
-//!   tls       TlsLinks: persistent connections to all members, and their state
+//!   tls       TlsLinks: persistent connections to all members
+//!     context   the state that their tasks share
 //!     dial      one task per member and lane    wire      requests on outbound connections
 //!     accept    admits inbound connections      serve     responses on inbound connections
 //!     snapshot  snapshot streaming              frame, message    the wire format
@@ -22,6 +23,7 @@
 mod accept;
 mod activity;
 mod configs;
+mod context;
 mod counters;
 mod descriptor;
 mod dial;
@@ -44,13 +46,14 @@ mod wire;
 
 pub use crate::proto::transport::LeaderProof;
 pub use accept::{JoinHandler, JoinStream};
+pub use context::{PeerRpcHandler, StallAllowance};
 pub use counters::{LinkCounters, LinkRefusal};
 pub(crate) use frame::APPEND_LEN_MAX;
 pub use notice::recovery_notice;
 pub use paths::PathState;
 pub use peers::{LinkState, PeerLink, Peers};
 pub use session::Session;
-pub use tls::{ALPN_JOIN, PeerRpcHandler, StallAllowance, TlsLinks};
+pub use tls::{ALPN_JOIN, TlsLinks};
 pub(crate) use wire::TRANSFER_LEN_MIN;
 
 use std::collections::BTreeMap;

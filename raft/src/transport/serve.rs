@@ -14,11 +14,11 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_rustls::server::TlsStream;
 
 use super::activity::Activity;
+use super::context::{Authenticated, LinksContext};
 use super::counters::LinkRefusal;
 use super::frame::{self, FrameError, len_max};
 use super::message::{Body, Empty, Frame, ProtocolError};
 use super::snapshot::Incoming;
-use super::tls::{Authenticated, LinksContext};
 use super::wire::{self, NO_REQUEST};
 use super::{Lane, Request};
 use crate::state::NodeId;

@@ -5,9 +5,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use super::super::context::EXPORTER_LABEL;
 use super::super::frame::{self, GREETING_LEN_MAX};
 use super::super::message::{Body, Frame, Hello, Ping, Welcome};
-use super::super::tls::{ALPN_MEMBER, EXPORTER_LABEL, VERSION};
+use super::super::tls::{ALPN_MEMBER, VERSION};
 use super::super::{Lane, Session};
 use super::*;
 
