@@ -33,6 +33,8 @@ use crate::failover::judgement::Symptoms;
 
 /// Time after which a record that may be committed later goes to the backlog.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a call waits for an overdue flush, which tells a slow disk from a stalled one.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Bytes of an error that a record keeps.
 const ERROR_LEN_MAX: usize = 256;
 
@@ -78,7 +80,12 @@ impl Daemon {
         must_commit: bool,
         work: BoxFuture<'_, ControlResult<Response>>,
     ) -> ControlResult<Response> {
-        self.check_disk_works()?;
+        if self.is_disk_stalled().await {
+            let refusal = Err(self.stalled_disk_error(&record));
+            complete(&mut record, &refusal);
+            log(&record);
+            return refusal;
+        }
         let committed = self.begin_record(&record, must_commit).await;
         let result = match &committed {
             Ok(_) => details::RUNNING.scope(record.clone(), work).await,
@@ -94,22 +101,24 @@ impl Daemon {
         result
     }
 
-    /// Fails if this node is faulty because its disk stalls. Both the log and the backlog would wait for that disk.
-    fn check_disk_works(&self) -> ControlResult<()> {
-        let judgement = self.peer_monitor.judgement();
-        let is_faulty = self.cluster().is_some_and(|cluster| judgement.faulty.contains_key(&cluster.node()));
-        if is_faulty && judgement.own.any(Symptoms::DISK) {
-            let name = &self.config.name;
-            return Err(UserError::timed_out(format!(
-                "{name} cannot record the command; nothing was changed"
-            ))
+    /// Returns whether a flush is overdue and does not end in time. Both the log and the backlog would wait for that disk.
+    async fn is_disk_stalled(&self) -> bool {
+        let mut changes = self.peer_monitor.subscribe();
+        let is_overdue = || self.cluster().is_some() && self.peer_monitor.judgement().own.any(Symptoms::DISK);
+        let flushed = async { while is_overdue() && changes.changed().await.is_ok() {} };
+        timeout(FLUSH_TIMEOUT, flushed).await.is_err()
+    }
+
+    fn stalled_disk_error(&self, record: &AuditRecord) -> UserError {
+        let name = &self.config.name;
+        let remedy = if record.call == "leave" {
+            format!("pontoon members remove {name} --accept-risk node-is-up   (on another node)")
+        } else {
+            "run the command on another node".to_owned()
+        };
+        UserError::timed_out(format!("{name} cannot record the command; nothing was changed"))
             .why("it cannot flush its log (a stalled disk or storage network)")
-            .hint("run the command on another node")
-            .hint(format!(
-                "pontoon members remove {name} --accept-risk node-is-up   (there, instead of `leave`)"
-            )));
-        }
-        Ok(())
+            .hint(remedy)
     }
 
     /// Logs and stores a record before its change. Returns whether it is committed.
