@@ -18,13 +18,19 @@ impl Cluster {
 
     /// Returns the segment of a tunnel, which reconnects while it is in segment 0. That one would take the service addresses along.
     pub fn movable_segment(&self, client: &Charon, connection: &str) -> Result<u64> {
+        self.segment_besides(client, connection, &[0])
+    }
+
+    /// Reconnects the tunnel until it is in none of the `taken` segments, and returns its segment.
+    pub fn segment_besides(&self, client: &Charon, connection: &str, taken: &[u64]) -> Result<u64> {
         for _ in 0..RECONNECTS_MAX {
-            match self.segment_of(&client.only_sa(connection)?)? {
-                0 => client.terminate(connection).and_then(|()| client.initiate(connection))?,
-                segment => return Ok(segment),
+            let segment = self.segment_of(&client.only_sa(connection)?)?;
+            if !taken.contains(&segment) {
+                return Ok(segment);
             }
+            client.terminate(connection).and_then(|()| client.initiate(connection))?;
         }
-        Err("the tunnel stays in segment 0".into())
+        Err(format!("the tunnel stays in the segments {taken:?}").into())
     }
 
     /// Drops all frames between nodes on the outside and inside networks until `heal`, as a private VLAN does.
