@@ -9,7 +9,7 @@ scenarios! {
     "catch_up::slow_snapshot" => slow_snapshot,
     /// a log entry of 1 MB reaches a voter at 800 kbit/s, which is no fault of that voter (tc)
     "catch_up::slow_append" => slow_append,
-    /// a third node joins over 560 kbit/s, which its probes must not overload (tc)
+    /// a third node joins over 384 kbit/s, which its probes must not overload (tc)
     "catch_up::thin_join" => thin_join,
 }
 
@@ -108,6 +108,6 @@ fn thin_join(env: &TestEnv) -> Result {
     let spec = ClusterSpec { members: Some(2), ..ClusterSpec::relaxed() };
     let mut cluster = Cluster::start(env, spec, &Gateway::default().toml())?;
     let joiner = Edge::named("edge-3")?;
-    cluster.throttle(joiner, "560kbit", Duration::from_millis(100))?;
+    cluster.throttle(joiner, "384kbit", Duration::from_millis(100))?;
     cluster.join(joiner)
 }

@@ -29,6 +29,7 @@ use crate::failover::hold_down::{HoldDown, Loss};
 use crate::failover::judgement::{Judge, Observations};
 use crate::failover::lease_length::LeaseLength;
 use crate::failover::monitor::{OwnStatus, PeerMonitor};
+use crate::failover::pacing::Pacing;
 use crate::failover::probe::Probe;
 use crate::failover::withdrawal::Withdrawal;
 use crate::failover::{takeover, witness};
@@ -121,6 +122,7 @@ pub struct Heartbeat<G> {
     /// This member's `deposed_at` when the lease was last extended.
     deposed_at: Option<u64>,
     judge: Judge,
+    pacing: Pacing,
     hold: HoldDown,
     condition: Condition,
     withdrawal: Withdrawal,
@@ -169,6 +171,7 @@ impl<G: ClusterSource> Heartbeat<G> {
             regained: None,
             lapses: 0,
             deposed_at: None,
+            pacing: Pacing::default(),
             hold: HoldDown::default(),
         }
     }
@@ -223,11 +226,6 @@ impl<G: ClusterSource> Heartbeat<G> {
         monitor.set_judgement(judgement);
     }
 
-    /// Returns whether this node and `peer` may relay packets to each other.
-    fn relays_to(&self, peer: NodeId, state: &State) -> bool {
-        ![self.parts.me, peer].into_iter().any(|node| state.members().is_witness(node))
-    }
-
     /// Extends the lease as far as the acknowledgements allow.
     fn renew(&mut self, now: Millis) {
         if self.voters.applied < self.required_index || self.withdrawal.is_withdrawn() {
@@ -279,6 +277,7 @@ impl<G: ClusterSource> Heartbeat<G> {
         let is_taken_out = self.parts.monitor.judgement().is_taken_out;
         let status = OwnStatus {
             lease: lease.clone(),
+            pacing: self.pacing.clone(),
             lapses: self.lapses,
             declines_segments,
             flapping_ms: if declines_segments && !is_taken_out { self.hold.left_ms(now) } else { 0 },
@@ -334,6 +333,7 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
             self.length.on_majority(answered, now);
         }
         self.length.start_round(now, state.has_adaptive_timing(), self.parts.me, &self.voters.sets);
+        self.pacing.on_round(peers, &self.length.report().round_trips);
         self.update_monitor(now, peers, &state);
         self.fenced_by.retain(|voter| peers.contains(voter));
         self.parts.monitor.set_fenced(!self.fenced_by.is_empty());
@@ -377,11 +377,13 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
     }
 
     fn wants_large_probes(&self, to: NodeId) -> bool {
-        self.judge.takes_reports(to) && self.relays_to(to, &self.source.state())
+        let state = self.source.state();
+        let may_relay = ![self.parts.me, to].into_iter().any(|node| state.members().is_witness(node));
+        self.judge.takes_reports(to) && may_relay
     }
 
-    fn round_trip_ms(&self, to: NodeId) -> Option<u64> {
-        self.length.report().round_trips.get(&to).copied()
+    fn large_probe_interval(&self, to: NodeId) -> u64 {
+        self.pacing.interval(to)
     }
 
     fn needs_frequent_large_probes(&self, to: NodeId) -> bool {
@@ -420,7 +422,7 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         self.parts.monitor.update(|detector| detector.on_heartbeat(from, report));
         let mut response = probe.sequence.to_be_bytes().to_vec();
         response.push(status as u8);
-        self.judge.on_probe(from, path, probe, self.relays_to(from, &state), growth_ms);
+        self.judge.on_probe(from, path, probe, growth_ms);
         Some(response)
     }
 

@@ -7,6 +7,7 @@
 //!
 //! `detector` finds a node that is silent, within its lease. `judgement` finds one that works only in part.
 //! `probe` is the heartbeat's message. `lease_length` adapts the lease to the machine, and `hold_down` delays a node's return.
+//! `pacing` keeps the large probes within what a link carries.
 //! `liveness` is the view of the peers that placement decides on. `replay_checkpoint` tells the next owner which ESP
 //! sequence numbers the previous one had received. `load` measures each segment's traffic, and `balance` evens it out.
 //! `checks` finds a live node that cannot carry traffic, and `stalled_moves` one that then keeps its segments.
@@ -28,6 +29,7 @@ pub mod lease_length;
 pub mod liveness;
 pub mod load;
 pub mod monitor;
+pub mod pacing;
 pub mod placement;
 pub mod probe;
 pub mod reachability;

@@ -25,6 +25,7 @@ use crate::failover::detector::Detector;
 use crate::failover::judgement::{Judgement, Symptoms};
 use crate::failover::lease_length::LeaseReport;
 use crate::failover::liveness::{Liveness, MemberStatus, PeerState};
+use crate::failover::pacing::Pacing;
 use crate::failover::reachability::{REPORT_AFTER, Reachability};
 
 /// A handle to the failure detector. Clones share their state.
@@ -35,6 +36,7 @@ pub struct PeerMonitor(Arc<Inner>);
 #[derive(Clone, Debug, Default)]
 pub struct OwnStatus {
     pub lease: LeaseReport,
+    pub pacing: Pacing,
     /// How often the lease was regained.
     pub lapses: u64,
     pub declines_segments: bool,

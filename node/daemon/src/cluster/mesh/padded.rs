@@ -20,19 +20,12 @@ const FREQUENT_ROUNDS: u64 = 128;
 /// The first rounds of a link, which all have a large probe, so that a join need not wait long for its proof.
 const FIRST_ROUNDS: u64 = 24;
 
-/// The rise of the round trip that shows a queue. A large probe takes as long at 512 kbit/s.
-const QUEUEING_MS: u64 = 20;
-
 /// Decides which padded probes a peer gets. Only frequent ones show partial loss in time, but they take 165 kbit/s. So they
 /// are sent only on a new link, between the owners of segments while tunnels exist, and while large probes are lost.
-/// They pause while the link has a queue, because they must not cause the loss that they measure.
 #[derive(Debug, Default)]
 pub struct Schedule {
     rounds: u64,
     frequent_until: u64,
-    paused_until: u64,
-    /// The shortest round trip. It rises slowly, so that it follows a change of the network.
-    empty_queue_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,27 +35,21 @@ pub struct Due {
 }
 
 impl Schedule {
-    /// Records the present round trip to the peer.
-    pub fn on_round_trip(&mut self, round: u64, round_trip_ms: u64) {
-        let rise_ms = u64::from(round.is_multiple_of(FREQUENT_ROUNDS));
-        let empty_queue_ms = self.empty_queue_ms.map_or(round_trip_ms, |ms| round_trip_ms.min(ms + rise_ms));
-        self.empty_queue_ms = Some(empty_queue_ms);
-        if round_trip_ms >= empty_queue_ms + QUEUEING_MS {
-            self.paused_until = round + FREQUENT_ROUNDS;
-        }
-    }
-
-    /// `is_needed` asks for frequent probes, and `fits` says that the last probe of the route's MTU was answered.
-    pub fn on_round(&mut self, round: u64, is_needed: bool, fits: bool) -> Due {
+    /// `is_needed` asks for frequent probes, and `fits` says that the last probe of the route's MTU was answered. The link has
+    /// room for one probe in `interval` rounds, a power of two. That does not delay the search for a loss.
+    pub fn on_round(&mut self, round: u64, is_needed: bool, fits: bool, interval: u64) -> Due {
         self.rounds += 1;
         let is_new = self.rounds <= FIRST_ROUNDS;
         if is_needed || is_new {
             self.frequent_until = round + FREQUENT_ROUNDS;
         }
-        let full_size = round.is_multiple_of(FULL_SIZE_ROUNDS);
+        let is_regular = round.is_multiple_of(FULL_SIZE_ROUNDS);
         let is_frequent = round < self.frequent_until && round.is_multiple_of(LARGE_ROUNDS);
-        let has_room = round >= self.paused_until;
-        Due { large: (is_new || is_frequent) && has_room || full_size && !fits, full_size }
+        let has_room = round.is_multiple_of(interval);
+        Due {
+            large: (is_new || is_frequent) && has_room || is_regular && !fits,
+            full_size: is_regular && has_room,
+        }
     }
 }
 
@@ -107,22 +94,19 @@ mod tests {
         for (is_needed, fits, expected) in [(false, true, 0), (false, false, 4), (true, true, 16)] {
             let mut schedule = Schedule::default();
             let mut has_large =
-                |round: &u64| schedule.on_round(*round, is_needed && *round == 201, fits).large;
+                |round: &u64| schedule.on_round(*round, is_needed && *round == 201, fits, 1).large;
             let counts = [1..=24, 25..=200, 201..=264].map(|rounds| rounds.filter(&mut has_large).count());
             assert_eq!([counts[0], counts[2]], [24, expected]);
         }
     }
 
     #[test]
-    fn queue_pauses_the_frequent_probes_and_distance_does_not() {
-        for (round_trips_ms, expected) in [([1, 1], 32), ([80, 90], 32), ([1, 30], 0)] {
+    fn slow_link_gets_fewer_probes_unless_one_is_lost() {
+        for (interval, fits, expected) in [(4, true, [32, 8]), (64, true, [2, 2]), (64, false, [8, 2])] {
             let mut schedule = Schedule::default();
-            let mut has_large = |round: &u64| {
-                schedule.on_round_trip(*round, round_trips_ms[usize::from(*round == 101)]);
-                schedule.on_round(*round, true, true).large
-            };
-            let counts = [1..=100, 101..=228, 229..=356].map(|rounds| rounds.filter(&mut has_large).count());
-            assert_eq!(counts[1..], [expected, 32], "{round_trips_ms:?}");
+            let due = Vec::from_iter((1..=256).map(|round| schedule.on_round(round, true, fits, interval)));
+            let count = |is_due: fn(&&Due) -> bool| due[128..].iter().filter(is_due).count();
+            assert_eq!([count(|it| it.large), count(|it| it.full_size)], expected, "{interval}, {fits}");
         }
     }
 

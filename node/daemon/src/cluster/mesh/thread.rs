@@ -77,9 +77,9 @@ pub trait HeartbeatHandler: Send {
         false
     }
 
-    /// Returns the round trip to `to` in milliseconds, if it responds.
-    fn round_trip_ms(&self, _to: NodeId) -> Option<u64> {
-        None
+    /// Returns the shortest interval between large probes to `to`, in rounds. It is a power of two.
+    fn large_probe_interval(&self, _to: NodeId) -> u64 {
+        1
     }
 
     /// Returns whether partial loss of large frames on the link to `to` must show at once.
@@ -345,11 +345,9 @@ impl MeshLoop {
             return Due::default();
         };
         let is_needed = self.heartbeat.needs_frequent_large_probes(node);
+        let interval = self.heartbeat.large_probe_interval(node);
         let schedule = self.schedules.entry(node).or_default();
-        if let Some(round_trip_ms) = self.heartbeat.round_trip_ms(node) {
-            schedule.on_round_trip(self.rounds, round_trip_ms);
-        }
-        schedule.on_round(self.rounds, is_needed, selector.has_large_response())
+        schedule.on_round(self.rounds, is_needed, selector.has_large_response(), interval)
     }
 
     fn send_padded_probes(&mut self, node: NodeId, peer: &Peer, due: Due) {

@@ -40,8 +40,12 @@ pub async fn run(cluster: Cluster, monitor: PeerMonitor, round: Duration) {
 
 /// Probes `node` while it is a member.
 async fn probe(cluster: Cluster, monitor: PeerMonitor, node: NodeId, round: Duration) {
+    let mut has_worked = false;
     while cluster.membership().borrow().contains_key(&node) {
-        let mut echo = pin!(cluster.echo(node, ECHO_LEN, cluster.timing().proposal));
+        let has_room = monitor.own_status().pacing.interval(node) <= u64::from(INTERVAL_ROUNDS.0);
+        // Only a large ping can show that a fault has ended.
+        let len = if has_room || !has_worked { ECHO_LEN } else { 0 };
+        let mut echo = pin!(cluster.echo(node, len, cluster.timing().proposal));
         let overdue = round * OVERDUE_ROUNDS + monitor.longest_round_trip();
         let result = match tokio::time::timeout(overdue, &mut echo).await {
             Ok(result) => result,
@@ -56,8 +60,8 @@ async fn probe(cluster: Cluster, monitor: PeerMonitor, node: NodeId, round: Dura
             Err(LinkError::Unreachable(_) | LinkError::Failed(_)) => Symptoms::TCP_OUT,
         };
         monitor.set_echo(node, Some(symptoms));
-        raft::timing::next_tick(round * if result.is_ok() { INTERVAL_ROUNDS.0 } else { INTERVAL_ROUNDS.1 })
-            .await;
+        has_worked = result.is_ok();
+        raft::timing::next_tick(round * if has_worked { INTERVAL_ROUNDS.0 } else { INTERVAL_ROUNDS.1 }).await;
     }
     monitor.set_echo(node, None);
 }

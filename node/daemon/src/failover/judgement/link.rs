@@ -41,13 +41,14 @@ pub struct Link {
     /// The rounds in which the last probe and the last response arrived.
     heard_at: Option<u64>,
     answered_at: Option<u64>,
-    /// The probes since the last large one, while the peer should send those.
+    /// The probes since the last large one, and how many of them followed the announcement of another.
     probes_without_large: u64,
+    large_overdue_by: Option<u32>,
 }
 
 impl Link {
     /// Records the probe with this sender and number, which has arrived on `path`.
-    pub fn on_probe(&mut self, path: usize, probe: (Incarnation, u64), expects_large: bool, round: u64) {
+    pub fn on_probe(&mut self, path: usize, probe: (Incarnation, u64), round: u64) {
         self.heard_at = Some(round);
         let (incarnation, sequence) = probe;
         let Some((_, newest)) = self.newest.filter(|(known, _)| *known == incarnation) else {
@@ -63,7 +64,8 @@ impl Link {
             self.excused = self.excused.unbounded_shl(distance);
             self.newest = Some(probe);
             self.sent = self.sent.saturating_add(distance);
-            self.probes_without_large = if expects_large { self.probes_without_large + 1 } else { 0 };
+            self.probes_without_large += 1;
+            self.large_overdue_by = self.large_overdue_by.map(|probes| probes.saturating_add(1));
         }
         let age = if sequence > newest { 0 } else { distance };
         self.missing[path % PATHS_MAX] &= !1u128.unbounded_shl(age);
@@ -72,11 +74,15 @@ impl Link {
     /// Records that a large probe follows the probe with this number, unless it has overtaken it.
     pub fn expect_large_probe(&mut self, sequence: u64) {
         let is_newest = self.newest.is_some_and(|(_, newest)| newest == sequence);
-        self.large_missing |= u128::from(is_newest && sequence != self.last_large);
+        if is_newest && sequence != self.last_large {
+            self.large_missing |= 1;
+            self.large_overdue_by.get_or_insert(0);
+        }
     }
 
     pub fn on_large_probe(&mut self, sequence: Option<u64>) {
         self.probes_without_large = 0;
+        self.large_overdue_by = None;
         let Some(sequence) = sequence else { return };
         self.last_large = sequence;
         if let Some(age) = self.newest.and_then(|(_, newest)| newest.checked_sub(sequence)) {
@@ -116,8 +122,10 @@ impl Link {
         // A link that loses small probes loses large ones too.
         let loses_large =
             besides_longest_run(large & counted, LARGE_ROUNDS) >= LARGE_LOST + losses.count_ones() / 2;
+        let loses_all_large =
+            self.probes_without_large >= SYMPTOM_ROUNDS && self.large_overdue_by >= Some(REORDERED);
         Symptoms::UDP_OUT.when(!is_recent(self.answered_at, round))
-            | Symptoms::LARGE_UDP_IN.when(loses_large || self.probes_without_large >= SYMPTOM_ROUNDS)
+            | Symptoms::LARGE_UDP_IN.when(loses_large || loses_all_large)
             | Symptoms::LOSS_IN.when(is_lossy)
             | Symptoms::SOME_LOSS_IN.when(!is_measured || losses.count_ones() > BURST_LOSSES || large != 0)
     }
@@ -160,7 +168,7 @@ mod tests {
             let mut link = Link::default();
             for round in 0..200 {
                 if let Some(sequence) = small(round) {
-                    link.on_probe(0, (Incarnation(1), sequence), true, round);
+                    link.on_probe(0, (Incarnation(1), sequence), round);
                     link.on_response(round);
                     if sequence.is_multiple_of(LARGE_ROUNDS) {
                         link.expect_large_probe(sequence);
@@ -177,12 +185,25 @@ mod tests {
     }
 
     #[test]
+    fn rare_large_probes_are_missed_only_once_one_is_announced() {
+        let mut link = Link::default();
+        let is_missed = |round: &u64| {
+            link.on_probe(0, (Incarnation(1), *round), *round);
+            if *round == 100 {
+                link.expect_large_probe(*round);
+            }
+            link.symptoms(*round).any(Symptoms::LARGE_UDP_IN)
+        };
+        assert_eq!((0..200).find(is_missed), Some(108));
+    }
+
+    #[test]
     fn new_link_is_clean_only_once_it_is_measured() {
         for (lost, lost_large, clean_from) in [(None, None, 20), (Some(18), None, 64), (None, Some(18), 146)]
         {
             let mut link = Link::default();
             let is_clean = |round: &u64| {
-                link.on_probe(0, (Incarnation(1), *round), false, *round);
+                link.on_probe(0, (Incarnation(1), *round), *round);
                 link.on_response(*round);
                 link.expect_large_probe(*round);
                 if Some(*round) != lost_large {
@@ -201,7 +222,7 @@ mod tests {
             for round in 0..200 {
                 let arrivals = [round % 4 != 0, round % 4 != 1 || !second_loses];
                 for path in (0..2).filter(|path| arrivals[*path]) {
-                    link.on_probe(path, (Incarnation(1), round), false, round);
+                    link.on_probe(path, (Incarnation(1), round), round);
                 }
             }
             assert_eq!(link.symptoms(200).any(Symptoms::LOSS_IN), is_lossy);

@@ -165,9 +165,8 @@ impl Judge {
         self.peers.get(&node).is_some_and(|peer| peer.symptoms().any(Symptoms::LARGE_UDP_OUT))
     }
 
-    /// Records a probe. `relays` says that both nodes are gateways, and so exchange large probes.
-    pub fn on_probe(&mut self, from: NodeId, path: usize, probe: Probe, relays: bool, growth_ms: u64) {
-        self.peers.entry(from).or_default().on_probe(path, probe, relays, growth_ms, self.round);
+    pub fn on_probe(&mut self, from: NodeId, path: usize, probe: Probe, growth_ms: u64) {
+        self.peers.entry(from).or_default().on_probe(path, probe, growth_ms, self.round);
     }
 
     pub fn on_large_probe(&mut self, from: NodeId, sequence: Option<u64>) {

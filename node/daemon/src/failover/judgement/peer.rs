@@ -45,10 +45,8 @@ struct Failure {
 }
 
 impl Peer {
-    pub fn on_probe(&mut self, path: usize, probe: Probe, relays: bool, growth_ms: u64, round: u64) {
-        // A peer sends large probes once it sends reports.
-        let expects_large = relays && probe.report.is_some();
-        self.link.on_probe(path, (probe.claim.incarnation, probe.sequence), expects_large, round);
+    pub fn on_probe(&mut self, path: usize, probe: Probe, growth_ms: u64, round: u64) {
+        self.link.on_probe(path, (probe.claim.incarnation, probe.sequence), round);
         if probe.has_large {
             self.link.expect_large_probe(probe.sequence);
         }

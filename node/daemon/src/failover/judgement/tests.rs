@@ -86,13 +86,13 @@ impl Judges {
                 slow: false,
                 flapping: false,
                 takes_reports: !has(Old(from)),
-                has_large: false,
+                has_large: true,
                 report: self.judges[&from].report_for(to).filter(|_| !has(Old(from))),
             };
             let receiver = self.judges.get_mut(&to).unwrap();
-            receiver.on_probe(from, 0, probe, true, 0);
+            receiver.on_probe(from, 0, probe, 0);
             if !has(Large(from, to)) {
-                receiver.on_large_probe(from, None);
+                receiver.on_large_probe(from, Some(self.round));
             }
             if !has(Udp(to, from)) {
                 self.judges.get_mut(&from).unwrap().on_response(to);
