@@ -101,10 +101,15 @@ impl Daemon {
         result
     }
 
-    /// Returns whether a flush is overdue and does not end in time. Both the log and the backlog would wait for that disk.
+    /// Returns whether this node is faulty, and a flush does not end in time. Both its proposals and the backlog would wait for that
+    /// disk. A leader commits on the disks of the others, and a stall that all nodes share makes none faulty.
     async fn is_disk_stalled(&self) -> bool {
         let mut changes = self.peer_monitor.subscribe();
-        let is_overdue = || self.cluster().is_some() && self.peer_monitor.judgement().own.any(Symptoms::DISK);
+        let is_overdue = || {
+            let judgement = self.peer_monitor.judgement();
+            judgement.own.any(Symptoms::DISK)
+                && self.cluster().is_some_and(|it| judgement.faulty.contains_key(&it.node()))
+        };
         let flushed = async { while is_overdue() && changes.changed().await.is_ok() {} };
         timeout(FLUSH_TIMEOUT, flushed).await.is_err()
     }
