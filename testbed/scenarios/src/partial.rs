@@ -50,6 +50,11 @@ fn taken_out(env: &TestEnv, resource: Resource, direction: Direction, role: Role
     }
     if resource == Resource::Disk {
         expect_exit(cluster.node(victim), &["leave"], TIMED_OUT, "pontoon members remove")?;
+        let healthy = cluster.node(cluster.leader()?);
+        for revision in ["second", "third"] {
+            healthy.apply(&format!("{}\n# {revision}", Gateway::default().toml()))?;
+        }
+        healthy.cli_ok(&["terminate", "--connection", "clients"])?;
     }
     partial.repair()?;
     expect_recovery(&partial.fixture.cluster)

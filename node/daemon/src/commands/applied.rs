@@ -9,10 +9,12 @@ use node_api::error::UserError;
 use node_control::ControlResult;
 use node_control::config::ConfigStore as _;
 use raft::Cluster;
+use raft::state::NodeId;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::method;
 use crate::daemon::Daemon;
+use crate::failover::takeover;
 
 /// Time that a node waits for an entry before it reports its applied index. Less than the timeout of `fan_out`.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -47,9 +49,23 @@ impl Daemon {
         self.member()
     }
 
+    /// Returns false for another node that is faulty and owns no segments. It may respond, but need not apply a change in time.
+    pub(super) fn must_confirm(&self, node: NodeId) -> bool {
+        let is_faulty = self.peer_monitor.judgement().faulty.contains_key(&node);
+        !is_faulty
+            || self
+                .cluster()
+                .is_none_or(|cluster| cluster.node() == node || takeover::serves(&cluster.state(), node))
+    }
+
     /// Waits until the live nodes have applied the entry `index`. Returns the nodes that did not respond.
     pub(super) async fn confirm_applied(&self, index: u64) -> ControlResult<Vec<Unanswered>> {
-        let (responses, unanswered) = self.fan_out(self.all_members(), method::APPLIED, |_| index).await;
+        let (awaited, taken_out): (Vec<_>, Vec<_>) =
+            self.all_members().into_iter().partition(|it| self.must_confirm(it.id));
+        let (responses, mut unanswered) = self.fan_out(awaited, method::APPLIED, |_| index).await;
+        let why = "it is faulty, and owns no segments";
+        unanswered
+            .extend(taken_out.into_iter().map(|member| Unanswered { node: member.name, why: why.into() }));
         let late = responses.into_iter().filter(|(_, applied)| *applied < index);
         let late: Vec<String> = late.map(|(member, _)| member.name).collect();
         if late.is_empty() {

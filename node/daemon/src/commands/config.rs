@@ -205,11 +205,12 @@ impl Daemon {
     ) -> ControlResult<()> {
         let state = cluster.state();
         let probe = StatsRequest::default();
-        let live = stats::gather(cluster, &self.rpc, &probe, stats::RPC_TIMEOUT).await;
+        let awaited = || state.members().iter().map(|member| member.id).filter(|id| self.must_confirm(*id));
+        let live = stats::gather_from(awaited(), &self.rpc, &probe, stats::RPC_TIMEOUT).await;
         let wanted = StatsRequest { applied: index, ..StatsRequest::default() };
         let confirmed = stats::gather_from(live.into_keys(), &self.rpc, &wanted, timeout).await;
         // A node that has failed in the meantime is not live; it decides at its next start.
-        let silent = state.members().iter().map(|member| member.id).filter(|id| !confirmed.contains_key(id));
+        let silent = awaited().filter(|id| !confirmed.contains_key(id));
         let late = stats::gather_from(silent, &self.rpc, &probe, stats::RPC_TIMEOUT).await;
 
         let (mut exit, mut problems) = (Exit::TimedOut, Vec::new());

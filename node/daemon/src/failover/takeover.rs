@@ -428,7 +428,7 @@ impl VotersSince {
     }
 }
 
-pub(super) fn serves(state: &State, node: NodeId) -> bool {
+pub fn serves(state: &State, node: NodeId) -> bool {
     state.segments().owned_by(node).any(|(_, grant)| grant.state.is_served() && grant.epoch.next().is_some())
 }
 
