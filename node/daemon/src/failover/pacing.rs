@@ -1,11 +1,13 @@
 //! Spaces the large probes of each link, in UDP and in TCP, so that they do not cause the loss that they measure.
 //!
-//! Each round that finds a queue on the link doubles the interval, and each `RECOVERY_ROUNDS` halve it. A few late responses
-//! therefore leave it below the usual intervals, and a slow link settles at what it carries.
+//! Each round that finds a queue on the link doubles the interval. Without a queue it soon returns to the usual ones, so that
+//! other traffic hides no fault. If the queue keeps returning with the probes, the link is too slow for them, and it returns slowly.
 
 use std::collections::BTreeMap;
 
 use raft::state::NodeId;
+
+use crate::cluster::mesh::LARGE_ROUNDS;
 
 /// The rise of the round trip that shows a queue. A large probe takes as long at 512 kbit/s.
 const QUEUEING_MS: u64 = 20;
@@ -13,8 +15,14 @@ const QUEUEING_MS: u64 = 20;
 /// The longest interval, in rounds.
 const INTERVAL_MAX: u64 = 128;
 
-/// The shortest round trip also rises by a millisecond in this many rounds, so that it follows a change of route.
-const RECOVERY_ROUNDS: u64 = 128;
+/// The least and the most rounds without a queue after which the interval is halved.
+const RECOVERY_ROUNDS: (u64, u64) = (2, 128);
+
+/// A link that has carried frequent probes for this many rounds has room for them.
+const PROVEN_ROUNDS: u64 = 64;
+
+/// The shortest round trip rises by a millisecond in this many rounds, so that it follows a change of route.
+const RISE_ROUNDS: u64 = 128;
 
 #[derive(Clone, Debug, Default)]
 pub struct Pacing {
@@ -26,6 +34,10 @@ pub struct Pacing {
 struct Link {
     empty_queue_ms: u64,
     interval: u64,
+    recovery_rounds: u64,
+    /// The rounds since the last queue, and those of them in which the interval held no probe back.
+    clear_rounds: u64,
+    unpaced_rounds: u64,
 }
 
 impl Pacing {
@@ -33,15 +45,11 @@ impl Pacing {
     pub fn on_round(&mut self, peers: &[NodeId], round_trips: &BTreeMap<NodeId, u64>) {
         self.round += 1;
         self.links.retain(|node, _| peers.contains(node));
-        let recovers = self.round.is_multiple_of(RECOVERY_ROUNDS);
+        let rise_ms = u64::from(self.round.is_multiple_of(RISE_ROUNDS));
         for (&node, &round_trip_ms) in round_trips {
-            let link = self.links.entry(node).or_insert(Link { empty_queue_ms: round_trip_ms, interval: 1 });
-            link.empty_queue_ms = round_trip_ms.min(link.empty_queue_ms + u64::from(recovers));
-            if round_trip_ms >= link.empty_queue_ms + QUEUEING_MS {
-                link.interval = INTERVAL_MAX.min(link.interval * 2);
-            } else if recovers {
-                link.interval = link.interval.div_ceil(2);
-            }
+            let link = self.links.entry(node).or_insert(Link::new(round_trip_ms));
+            link.empty_queue_ms = round_trip_ms.min(link.empty_queue_ms + rise_ms);
+            link.on_round(round_trip_ms >= link.empty_queue_ms + QUEUEING_MS);
         }
     }
 
@@ -51,29 +59,66 @@ impl Pacing {
     }
 }
 
+impl Link {
+    /// A new link recovers slowly until it has shown that it has room.
+    fn new(empty_queue_ms: u64) -> Link {
+        Link {
+            empty_queue_ms,
+            interval: 1,
+            recovery_rounds: RECOVERY_ROUNDS.1 / 4,
+            clear_rounds: 0,
+            unpaced_rounds: 0,
+        }
+    }
+
+    fn on_round(&mut self, has_queue: bool) {
+        if has_queue {
+            let has_returned =
+                self.clear_rounds >= self.recovery_rounds && self.unpaced_rounds < PROVEN_ROUNDS;
+            if has_returned {
+                self.recovery_rounds = RECOVERY_ROUNDS.1.min(self.recovery_rounds * 2);
+            }
+            self.interval = INTERVAL_MAX.min(self.interval * 2);
+            (self.clear_rounds, self.unpaced_rounds) = (0, 0);
+            return;
+        }
+        self.clear_rounds += 1;
+        if self.clear_rounds.is_multiple_of(self.recovery_rounds) {
+            self.interval = self.interval.div_ceil(2);
+        }
+        self.unpaced_rounds += u64::from(self.interval <= LARGE_ROUNDS);
+        if self.unpaced_rounds >= PROVEN_ROUNDS {
+            self.recovery_rounds = RECOVERY_ROUNDS.0;
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn only_a_lasting_queue_makes_the_interval_long() {
-        type RoundTripMs = fn(u64) -> u64;
-        // The intervals after 120 and 520 rounds.
-        let cases: [(&str, RoundTripMs, [u64; 2]); 5] = [
-            ("near", |_| 1, [1, 1]),
-            ("distant", |round| 80 + round % 15, [1, 1]),
-            ("a busy host", |round| if (110..113).contains(&round) { 60 } else { 1 }, [8, 1]),
-            ("a burst", |round| if (100..120).contains(&round) { 60 } else { 1 }, [128, 8]),
-            ("a full link", |round| if round > 100 { 60 } else { 1 }, [128, 128]),
+    fn only_a_queue_that_returns_with_the_probes_holds_them_back_for_long() {
+        /// Takes the round and the present interval.
+        type RoundTripMs = fn(u64, u64) -> u64;
+        // The percentage of the rounds in which frequent probes are held back.
+        let cases: [(&str, RoundTripMs, u64); 5] = [
+            ("near", |_, _| 1, 0),
+            ("distant", |round, _| 80 + round % 15, 0),
+            ("bursts of other traffic", |round, _| if round % 400 >= 380 { 60 } else { 1 }, 6),
+            ("too slow for them", |round, interval| if round > 1 && interval <= 4 { 60 } else { 1 }, 97),
+            ("a full link", |round, _| if round > 1 { 60 } else { 1 }, 99),
         ];
         let peer = NodeId(2);
         for (what, round_trip_ms, expected) in cases {
             let mut pacing = Pacing::default();
-            let intervals = [1..=120, 121..=520].map(|rounds| {
-                rounds.for_each(|round| pacing.on_round(&[peer], &[(peer, round_trip_ms(round))].into()));
-                pacing.interval(peer)
-            });
-            assert_eq!(intervals, expected, "{what}");
+            let is_held_back = |round: &u64| {
+                let round_trips = [(peer, round_trip_ms(*round, pacing.interval(peer)))];
+                pacing.on_round(&[peer], &round_trips.into());
+                pacing.interval(peer) > LARGE_ROUNDS
+            };
+            let percent = (1..=2_000).filter(is_held_back).count() as u64 / 20;
+            assert!(percent.abs_diff(expected) <= 2, "{what}: {percent}");
         }
     }
 }

@@ -25,6 +25,9 @@ const BURST_LOSSES: u32 = 2;
 /// Neither is a new link, until this many probes have arrived without a loss, or enough for `LOSSY` have been sent.
 const FIRST_PROBES: u32 = 20;
 
+/// The large probes that must arrive in a row to disprove their loss. Time cannot, because the peer may send few of them.
+const LARGE_IN_A_ROW: u32 = 48;
+
 #[derive(Debug, Default)]
 pub struct Link {
     /// The process that has sent the newest probe, and that probe's number.
@@ -38,6 +41,9 @@ pub struct Link {
     excused: u128,
     /// The number of the last large probe.
     last_large: u64,
+    /// The number of the last one that was announced, and how many have arrived since one was lost.
+    last_announced: u64,
+    large_in_a_row: u32,
     /// The rounds in which the last probe and the last response arrived.
     heard_at: Option<u64>,
     answered_at: Option<u64>,
@@ -74,7 +80,12 @@ impl Link {
     /// Records that a large probe follows the probe with this number, unless it has overtaken it.
     pub fn expect_large_probe(&mut self, sequence: u64) {
         let is_newest = self.newest.is_some_and(|(_, newest)| newest == sequence);
-        if is_newest && sequence != self.last_large {
+        if !is_newest || sequence == self.last_announced {
+            return;
+        }
+        let has_arrived = self.last_large >= std::mem::replace(&mut self.last_announced, sequence);
+        self.large_in_a_row = if has_arrived { self.large_in_a_row.saturating_add(1) } else { 0 };
+        if sequence != self.last_large {
             self.large_missing |= 1;
             self.large_overdue_by.get_or_insert(0);
         }
@@ -97,6 +108,10 @@ impl Link {
     /// Records that a device at one end is saturated, so that the losses until now are no fault.
     pub fn on_saturation(&mut self) {
         self.excused = u128::MAX;
+    }
+
+    pub fn carries_all_large(&self) -> bool {
+        self.large_in_a_row >= LARGE_IN_A_ROW
     }
 
     pub fn is_heard(&self, round: u64) -> bool {

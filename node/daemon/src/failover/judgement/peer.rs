@@ -66,6 +66,9 @@ impl Peer {
             echo = Symptoms::NONE;
         }
         let mut symptoms = self.link.symptoms(round) | echo;
+        let has_lost_large =
+            self.failure.finding.proven_at.is_some() && self.failure.symptoms.any(Symptoms::LARGE_UDP_IN);
+        symptoms |= Symptoms::LARGE_UDP_IN.when(has_lost_large && !self.link.carries_all_large());
         if let Some(report) = self.report(round) {
             let theirs = Symptoms(report.peers.get(&me.0).copied().unwrap_or(0));
             MEASURED.into_iter().for_each(|kind| symptoms |= theirs.only(kind).reversed());

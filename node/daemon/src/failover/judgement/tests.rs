@@ -20,6 +20,8 @@ enum Defect {
     Udp(NodeId, NodeId),
     Tcp(NodeId, NodeId),
     Large(NodeId, NodeId),
+    /// No large probes are sent.
+    Paced(NodeId, NodeId),
     /// One probe in this many is lost.
     Loss(NodeId, NodeId, u64),
     Disk(NodeId),
@@ -29,7 +31,7 @@ enum Defect {
     Old(NodeId),
 }
 
-use Defect::{Disk, Large, Loss, Old, Serving, Tcp, Udp};
+use Defect::{Disk, Large, Loss, Old, Paced, Serving, Tcp, Udp};
 
 /// Three voters, of which `A` leads.
 struct Judges {
@@ -86,12 +88,12 @@ impl Judges {
                 slow: false,
                 flapping: false,
                 takes_reports: !has(Old(from)),
-                has_large: true,
+                has_large: !has(Paced(from, to)),
                 report: self.judges[&from].report_for(to).filter(|_| !has(Old(from))),
             };
             let receiver = self.judges.get_mut(&to).unwrap();
             receiver.on_probe(from, 0, probe, 0);
-            if !has(Large(from, to)) {
+            if !has(Large(from, to)) && !has(Paced(from, to)) {
                 receiver.on_large_probe(from, Some(self.round));
             }
             if !has(Udp(to, from)) {
@@ -211,6 +213,15 @@ fn node_that_is_connected_but_not_heard_has_faulty_links() {
             Judges::new(false).run(ROUNDS, &[&[Udp(C, A), Udp(C, B)], defects].concat()).remove(&A).unwrap();
         assert_eq!(leader.lasting.get(&C), expected, "{defects:?}");
     }
+}
+
+#[test]
+fn loss_of_large_probes_ends_only_once_many_have_arrived() {
+    let mut judges = Judges::new(false);
+    judges.run(ROUNDS, &[Large(C, A)]);
+    judges.run(2, &[]);
+    let mut is_faulty = |defects| judges.run(2 * ROUNDS, defects)[&A].lasting.contains_key(&C);
+    assert_eq!([is_faulty(&[Paced(C, A)]), is_faulty(&[])], [true, false]);
 }
 
 #[test]
