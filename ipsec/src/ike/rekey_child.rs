@@ -25,7 +25,7 @@ use super::follow_up::keyed_child;
 use super::informational::{being_deleted, delete_children};
 use super::ke_retry::other_child_group;
 use super::keys::Nonces;
-use super::{ChildName, Context, Endpoint, Event, RekeyFailure, SaCommand, negotiate};
+use super::{ChildName, Context, Endpoint, Event, RekeyFailure, negotiate};
 
 impl Endpoint {
     /// Handles the peer's rekey request. `rekeyed` identifies the Child SA by the peer's inbound SPI.
@@ -191,14 +191,16 @@ impl Endpoint {
         let was_optional = self.optional_group(record, old, ctx).is_some();
         // A peer that accepts neither the optional group nor its absence may accept another group.
         let needs_all_groups = error.kind == NotifyType::NO_PROPOSAL_CHOSEN && was_optional;
-        // A Child SA that is no longer live was replaced by the peer's own rekey, or is being deleted.
-        let Some(sa) = self.sas.get_mut(&record.spi).filter(|_| old.phase == ChildPhase::Live) else {
+        // Any other Child SA was replaced by the peer's own rekey, or is being deleted.
+        let needs_successor =
+            matches!(old.phase, ChildPhase::Live | ChildPhase::Closing { why: CloseReason::Expired });
+        let Some(sa) = self.sas.get_mut(&record.spi).filter(|_| needs_successor) else {
             return conclusion;
         };
         let requested = rekey.private.as_ref().map(|(group, _)| *group).filter(|_| !needs_all_groups);
         let other = other_child_group(record, error, requested, &rekey_suites(record, old, ctx));
         if sa.child_ke.entry(old.name.clone()).or_default().refused(other) {
-            sa.timers.enqueue(SaCommand::RekeyChild(record.spi, old.spi_in));
+            sa.timers.request_successor_again(record.spi, old);
             return conclusion;
         }
         conclusion.events.push(failed);
@@ -206,6 +208,7 @@ impl Endpoint {
         // itself. Without PFS it may also reject the optional KE payload in this way, which the next request lacks.
         //= IK-81
         if (was_optional || !error.kind.is_private_error())
+            && old.phase == ChildPhase::Live
             && let Some(lifetime) = sa.timers.children.get_mut(&old.spi_in)
         {
             lifetime.rekey = Some(ctx.now.after(limits::TEMPORARY_FAILURE_WAIT_MS));

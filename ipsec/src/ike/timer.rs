@@ -25,7 +25,7 @@ use std::net::SocketAddr;
 use crate::limits;
 use crate::policy::{Connection, ManagedUser};
 use crate::record::{ChildPhase, ChildRecord, CloseReason, IkeRecord, Phase};
-use crate::types::{ChildSpi, MessageId, Millis};
+use crate::types::{ChildSpi, MessageId, Millis, Spi};
 
 use super::dpd::CheckDelay;
 use super::idle::IdleTimer;
@@ -285,6 +285,16 @@ impl Timers {
             self.close(CloseReason::Terminated);
         } else if !self.commands.contains(&command) {
             self.commands.push(command);
+        }
+    }
+
+    /// Repeats the request for the successor of `old`, a Child SA of `ike`: as a rekey, or by `expiry` if it is too late for one.
+    pub fn request_successor_again(&mut self, ike: Spi, old: &ChildRecord) {
+        if old.phase == ChildPhase::Live {
+            self.enqueue(SaCommand::RekeyChild(ike, old.spi_in));
+        } else if let Some(lifetime) = self.children.get_mut(&old.spi_in) {
+            lifetime.is_successor_requested = false;
+            self.expired_child = None;
         }
     }
 

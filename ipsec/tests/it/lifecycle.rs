@@ -3,10 +3,12 @@
 use ipsec::client::{self, EndReason};
 use ipsec::ike::{Action, Event, SaCommand};
 use ipsec::limits::HALF_OPEN_MS;
-use ipsec::record::{CloseReason, Path, Phase};
+use ipsec::record::{CloseReason, Path, Phase, Purpose};
 use ipsec::types::Millis;
+use ipsec::wire::{ExchangeType, Notify, NotifyType, Payloads};
 
-use crate::common::lab::{Lab, client_config, connected};
+use crate::common::crafted;
+use crate::common::lab::{Lab, client_config, connected, policy};
 
 //= test IK-84
 //= test IK-86
@@ -194,6 +196,39 @@ fn child_that_expired_in_an_outage_is_replaced() {
     sites.pass(0);
     sites.assert_one();
     assert!(sites.paris.only().spi == before.spi && sites.paris.only().child(old).is_none());
+}
+
+#[test]
+fn successor_of_an_expired_child_is_requested_again_with_a_key_exchange() {
+    for is_rekey_outstanding in [false, true] {
+        let mut gateway = policy();
+        gateway.connections[0].pools.clear();
+        gateway.connections[0].children[0].rekey_after_ms = 10_000;
+        let mut lab = Lab::with(gateway);
+        let client = lab.connect(client_config("site"));
+        if is_rekey_outstanding {
+            lab.sleep_seconds(12);
+        } else {
+            lab.now += 20_000;
+            lab.take_over();
+            lab.sleep(0);
+        }
+        assert!(!lab.only().children[0].phase.receives());
+        let first = lab.only().outstanding.clone().unwrap();
+        let refusal = Payloads::default().with(Notify::bare(NotifyType::NO_PROPOSAL_CHOSEN));
+        let response = crafted::seal(
+            &mut lab,
+            &client,
+            ExchangeType::CREATE_CHILD_SA,
+            (true, first.message_id),
+            refusal,
+        );
+        lab.deliver(&response);
+        lab.sleep(0);
+        let has_key = |it: &Purpose| matches!(it, Purpose::RekeyChild(request) if request.private.is_some());
+        let second = lab.only().outstanding.clone().unwrap();
+        assert_eq!([&first.purpose, &second.purpose].map(has_key), [false, true]);
+    }
 }
 
 #[test]
