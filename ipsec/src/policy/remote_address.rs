@@ -126,11 +126,12 @@ impl RemoteAddress {
         self.0.iter().any(|entry| !matches!(entry, PeerAddress::Range(..)))
     }
 
-    /// Returns the addresses to which we can initiate now, in the order written.
+    /// Returns the addresses to which we can initiate now, in the order written. A name that does not resolve gives its last
+    /// addresses, because the resolver may be behind that tunnel.
     pub fn targets(&self) -> Vec<IpAddr> {
         let of_entry = |entry: &PeerAddress| match entry {
             PeerAddress::Host(address) => vec![*address],
-            PeerAddress::Name(name) => name.addresses(),
+            PeerAddress::Name(name) => name.state().last_found.clone(),
             PeerAddress::Range(..) => Vec::new(),
         };
         self.0.iter().flat_map(of_entry).collect()

@@ -175,6 +175,19 @@ fn name_is_resolved_for_each_attempt_and_addresses_take_turns() {
 }
 
 #[test]
+fn last_address_is_called_while_the_name_does_not_resolve() {
+    let name = PeerName::new("paris.example");
+    name.finish_lookup(name.begin_lookup(), vec![PARIS.parse().unwrap()]);
+    let mut sites = Sites::initiating(|lyon, _| {
+        lyon.connections[0].remote_address = RemoteAddress(vec![PeerAddress::Name(name.clone())]);
+    });
+    sites.pass(0);
+    name.finish_lookup(name.begin_lookup(), Vec::new());
+    sites.pass_in_steps(1_000);
+    sites.assert_one();
+}
+
+#[test]
 fn attempt_fails_if_lookup_never_ends() {
     let mut sites = Sites::initiating(|lyon, _| {
         lyon.connections[0].remote_address =
