@@ -176,7 +176,7 @@ impl Table {
             }
         }
         // An error about another peer's packet could lower the path MTU to that peer (RFC 4301, 6.2). A site's router
-        // reports on all its networks, so each Child SA of the IKE SA counts.
+        // reports on all its networks, so each of those counts.
         if icmp_error::quotes_packet(&own) {
             let ike = child.ike;
             let quoted = icmp_error::quoted_destination(inner, &own);

@@ -59,6 +59,8 @@ pub struct Install {
     pub ike: Spi,
     pub child: ChildRecord,
     pub routing: Routing,
+    /// All networks of the site, whichever IKE SA carries them. Its ICMP errors may concern any of them.
+    pub site_networks: Arc<[Selector]>,
     pub path: Path,
     pub following: Following,
     /// The bytes in one direction after which a rekey is requested; 0 applies only the suite's own limit.
@@ -81,6 +83,7 @@ impl Install {
             ike,
             child,
             routing: Routing::default(),
+            site_networks: Arc::default(),
             path,
             following: if path.peer_behind_nat { Following::Anywhere } else { Following::Never },
             rekey_octets: 0,
@@ -450,11 +453,14 @@ impl Table {
         confirmed && child.is_live()
     }
 
-    /// Returns true if a Child SA of the IKE SA `ike` has `address` in its remote selectors.
+    /// Returns true if a Child SA of the IKE SA `ike` has `address` in its remote selectors, or among the networks of its site.
     pub(super) fn is_behind(&self, ike: Spi, address: IpAddr) -> bool {
         let range = (ike.segment(), ike, ChildSpi(0))..=(ike.segment(), ike, ChildSpi(u32::MAX));
         let mut children = self.by_ike.range(range).filter_map(|&(_, _, child)| self.find(child));
-        children.any(|child| child.selectors.has_remote(address))
+        let is_at_site = |child: &Child| {
+            child.installed.site_networks.iter().any(|it| (it.start..=it.end).contains(&address))
+        };
+        children.any(|child| child.selectors.has_remote(address) || is_at_site(child))
     }
 
     fn of_segment(&self, segment: Segment) -> Vec<ChildSpi> {

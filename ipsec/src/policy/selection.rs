@@ -122,6 +122,13 @@ impl Connection {
         }
     }
 
+    /// Returns the networks that are configured behind the peer, if the connection is for one site.
+    pub fn site_networks(&self) -> Vec<super::Selector> {
+        let is_one_site =
+            self.pools.is_empty() && self.remote_id.only().is_some_and(|pattern| pattern.is_exact());
+        self.children.iter().filter(|_| is_one_site).flat_map(|child| &child.remote_ts).copied().collect()
+    }
+
     /// Returns the identity to request from the peer as initiator, if `remote_id` determines one.
     pub(crate) fn peer_identity(&self) -> Option<Identity> {
         let pattern = self.remote_id.only()?;
