@@ -152,7 +152,7 @@ pub fn claim(payloads: &Payloads, peer: Option<&Id>, gateway: Option<&Id>) -> St
         Some(AuthMethod::NULL) => "null",
         Some(_) => "cert",
     };
-    let id = |id: &Id| id.identity().map_or_else(|| format!("of type {}", id.kind), |it| it.to_string());
+    let id = |id: &Id| id.identity().map_or_else(|| format!("of type {}", id.kind), |it| typed(&it));
     let mut parts = vec![format!("auth {method}")];
     parts.extend(peer.map(|peer| format!("id {}", id(peer))));
     parts.extend(gateway.map(|gateway| format!("gateway id {}", id(gateway))));
@@ -161,6 +161,18 @@ pub fn claim(payloads: &Payloads, peer: Option<&Id>, gateway: Option<&Id>) -> St
     );
     parts.extend(authentication::chain(payloads).unwrap_or_default().first().map(certificate));
     parts.join(", ")
+}
+
+/// Writes an identity as the pattern that matches it. That names its type, unless the text shows it.
+fn typed(id: &Identity) -> String {
+    let text = id.to_string();
+    match id.kind {
+        kind if kind == Identity::parse(&text).kind => text,
+        IdKind::Fqdn => format!("@{text}"),
+        IdKind::Rfc822 => format!("email:{text}"),
+        IdKind::KeyId => format!("keyid:{text}"),
+        IdKind::Ipv4 | IdKind::Ipv6 | IdKind::Dn => text,
+    }
 }
 
 /// Describes the EAP methods that a Nak proposes.
@@ -278,6 +290,19 @@ mod tests {
         let transforms = transforms.map(|(kind, id)| Transform::new(TransformType(kind), id)).to_vec();
         let offer = Proposal { number: 1, protocol: ProtocolId::IKE, spi: Vec::new(), transforms };
         assert_eq!(proposal(&offer), "3des-ENCR#999-md5-modp1536-77#1");
+    }
+
+    #[test]
+    fn identity_shows_its_type_if_its_text_suggests_another() {
+        for (kind, data, expected) in [
+            (IdKind::Fqdn, "gw.example.org", "gw.example.org"),
+            (IdKind::Fqdn, "192.0.2.101", "@192.0.2.101"),
+            (IdKind::Fqdn, "anna@example.org", "@anna@example.org"),
+            (IdKind::Rfc822, "anna", "email:anna"),
+            (IdKind::KeyId, "branch", "keyid:branch"),
+        ] {
+            assert_eq!(typed(&Identity { kind, data: data.into() }), expected);
+        }
     }
 
     #[test]
