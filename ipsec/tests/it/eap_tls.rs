@@ -319,6 +319,7 @@ fn invalid_tls_ends_attempt() {
         ("nothing", fragment(&[], false), "empty EAP-TLS message"),
         ("a start", Fragment { start: true, ..Fragment::default() }, "malformed EAP-TLS message"),
         ("noise", fragment(&[0x5a; 300], false), "a malformed TLS message"),
+        ("one byte of a record", fragment(&[22], false), "incomplete TLS flight"),
         ("an alert", fragment(&[21, 3, 3, 0, 2, 2, 48], false), "the peer rejected our TLS certificate"),
         (
             "an excessive length",

@@ -177,6 +177,10 @@ impl Endpoint {
         let heard = server.process(flight, credential, authorities);
         let FlightOutput { response, established } =
             heard.map_err(|error| Failure::from(Reason::from(error)).on(presented))?;
+        // Each flight replays the earlier ones, so a peer must not send one in pieces without the flag for that.
+        if response.is_empty() && established.is_none() {
+            return Err(Cause::EapTls.because("incomplete TLS flight").into());
+        }
         session.unsent = response;
         let Some(established) = established else { return Ok(ControlFlow::Continue(None)) };
         let chain = &established.chain[..established.chain.len().min(CERTIFICATES_MAX)];
