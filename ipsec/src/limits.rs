@@ -102,6 +102,8 @@ pub mod unauthenticated {
     /// The unproven sources together must leave this many times their own use free. Cookies are required beyond that.
     pub const UNPROVEN_WORK_RESERVE: u64 = 8;
     pub const UNPROVEN_HALF_OPEN_RESERVE: u64 = 3;
+    /// The further work that they get for a rare burst of logins, because Android 11 cannot return a cookie. A flood gets it once.
+    pub const UNPROVEN_BURST_US: Rate = Rate { burst: 600_000, per_second: 2_000 };
     /// An attempt that has begun continues until its source has used this percentage of the free work. A new one needs
     /// less than 100.
     pub const CONTINUATION_PERCENT: u64 = 300;

@@ -19,8 +19,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::limits::unauthenticated::{
     BEGIN_EAP_PERCENT, CONTINUATION_PERCENT, HALF_OPEN, HALF_OPEN_ASSURED, LIGHT_ATTEMPT_US,
-    LIGHT_RESERVE_US, LIGHT_USE_US, MIRRORED_BYTES, UNPROVEN_HALF_OPEN_RESERVE, UNPROVEN_WORK_RESERVE,
-    WORK_US,
+    LIGHT_RESERVE_US, LIGHT_USE_US, MIRRORED_BYTES, UNPROVEN_BURST_US, UNPROVEN_HALF_OPEN_RESERVE,
+    UNPROVEN_WORK_RESERVE, WORK_US,
 };
 use crate::limits::{login, work};
 use crate::policy::Identity;
@@ -40,6 +40,7 @@ pub struct Quotas(Arc<Mutex<Tables>>);
 #[derive(Debug)]
 struct Tables {
     work_us: RecentUse<Source>,
+    unproven_burst_us: Bucket,
     half_open: Shares<Source>,
     mirrored_bytes: RecentUse<Source>,
     refunds: Vec<Bucket>,
@@ -85,6 +86,7 @@ impl Default for Quotas {
     fn default() -> Quotas {
         let tables = Tables {
             work_us: RecentUse::new(WORK_US),
+            unproven_burst_us: Bucket::default(),
             half_open: Shares::new(HALF_OPEN),
             mirrored_bytes: RecentUse::new(MIRRORED_BYTES),
             refunds: vec![Bucket::default(); IDENTITY_BUCKETS],
@@ -98,13 +100,14 @@ impl Default for Quotas {
 impl Quotas {
     /// Admits a new attempt whose first request may cost `cost_us`, unless `source` has its share.
     pub(super) fn admit(&self, source: Source, cost_us: u64, now: Millis) -> Option<Permit> {
-        let Tables { work_us, half_open, .. } = &mut *self.lock();
+        let Tables { work_us, unproven_burst_us, half_open, .. } = &mut *self.lock();
         let work_us = work_us.at(now);
         let (held_us, shared_us) = (work_us.held(source), shared_free(work_us));
         let has_room = match source {
             Source::Unproven => {
-                held_us * UNPROVEN_WORK_RESERVE < shared_us
-                    && half_open.held(source) * UNPROVEN_HALF_OPEN_RESERVE < half_open.free()
+                half_open.held(source) * UNPROVEN_HALF_OPEN_RESERVE < half_open.free()
+                    && (held_us * UNPROVEN_WORK_RESERVE < shared_us
+                        || held_us < shared_us && unproven_burst_us.take(UNPROVEN_BURST_US, cost_us, now))
             }
             Source::Proven(_) => {
                 (held_us < shared_us || held_us <= LIGHT_USE_US)
@@ -292,7 +295,7 @@ mod tests {
 
     #[test]
     fn unproven_sources_yield_first_and_then_the_heaviest() {
-        for (work_us, unproven, proven) in [(18_000, 13, 50), (100, 1_024, 1_536)] {
+        for (work_us, unproven, proven) in [(18_000, 47, 33), (100, 1_024, 1_536)] {
             let quotas = Quotas::default();
             let spoofed = flood(&quotas, Source::Unproven, work_us);
             let heavy = flood(&quotas, Source::proven(host(1)), work_us);
@@ -300,6 +303,18 @@ mod tests {
             assert!(quotas.admit(Source::Unproven, 200, Millis(0)).is_none());
             assert!(quotas.admit(Source::proven(host(2)), 200, Millis(0)).is_some());
         }
+    }
+
+    #[test]
+    fn flood_gets_the_burst_for_logins_only_once() {
+        let quotas = Quotas::default();
+        let admit = |ms: &u64| {
+            let permit = quotas.admit(Source::Unproven, 18_000, Millis(*ms));
+            permit.map(|mut permit| permit.charge(18_000)).is_some()
+        };
+        let [first, second] = [0..60_000, 60_000..120_000].map(|minute| minute.filter(admit).count() as u64);
+        let percent_of_core = |attempts: u64| attempts * 18_000 / 600_000;
+        assert!(percent_of_core(first) <= 7 && percent_of_core(second) <= 6, "{first}, {second}");
     }
 
     #[test]

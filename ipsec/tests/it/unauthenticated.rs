@@ -114,10 +114,10 @@ fn costly_requests_start_cookies_and_then_use_up_only_their_own_share() {
     let (mut lab, request) = invalid_modp_request();
     lab.outside = Some(ELSEWHERE.into());
     let cookie = (0..100).flat_map(|_| lab.deliver(&request)).last().unwrap();
-    assert_eq!((lab.half_open(), lab.drops.len(), lab.exchanges(ExchangeResult::Cookie)), (0, 13, 87));
+    assert_eq!((lab.half_open(), lab.drops.len(), lab.exchanges(ExchangeResult::Cookie)), (0, 47, 53));
 
     assert_eq!(answered(&mut lab, &with_cookie(&request, &cookie.octets)), 0);
-    assert_eq!(lab.drops.iter().filter(|reason| **reason == DropReason::Quota).count(), 51);
+    assert_eq!(lab.drops.iter().filter(|reason| **reason == DropReason::Quota).count(), 68);
     lab.outside = None;
     lab.connect(client_config("anna"));
 }

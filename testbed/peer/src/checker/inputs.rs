@@ -20,7 +20,7 @@ const REPEATS: (f64, f64) = (16.5, 4.0);
 const REPEATS_OF_DELETED: (f64, f64) = (64.5, 16.0);
 /// Milliseconds of key exchanges for one proven source, and for all unproven ones together.
 const PROVEN_MS: (f64, f64) = (1_100.0, 275.0);
-const UNPROVEN_MS: (f64, f64) = (250.0, 70.0);
+const UNPROVEN_MS: (f64, f64) = (850.0, 70.0);
 const PROVEN_HALF_OPEN: usize = 2_048;
 const UNPROVEN_HALF_OPEN: usize = 1_024;
 
