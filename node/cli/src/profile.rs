@@ -58,6 +58,9 @@ pub struct ProfileArgs {
     /// Make the device connect and reconnect by itself (apple, swanctl)
     #[arg(long)]
     pub always_on: bool,
+    /// Offer ML-KEM, which needs strongSwan 6 (swanctl; apple does so in any case)
+    #[arg(long)]
+    pub post_quantum: bool,
 }
 
 pub fn execute(args: &ProfileArgs, context: &Context) -> Result<Exit, UserError> {
@@ -74,6 +77,7 @@ pub fn execute(args: &ProfileArgs, context: &Context) -> Result<Exit, UserError>
             password: password.map(HexSecret),
             without_certificate: args.without_certificate,
             always_on: args.always_on,
+            post_quantum: args.post_quantum,
         };
         context.slow_call(call, TIMEOUT).map_err(explain_unknown)
     };

@@ -124,6 +124,8 @@ calls! {
             without_certificate: bool,
             #[serde(default, skip_serializing_if = "std::ops::Not::not")]
             always_on: bool,
+            #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+            post_quantum: bool,
         } -> wire::ProfileReply, Admin, audit_offline(user, client, connection);
 
         /// Deletes one SA. Returns when the delete is committed.

@@ -9,7 +9,7 @@ use node_api::error::UserError;
 use node_api::profile::ClientKind;
 use node_config::{suite_names, suites};
 
-use super::{android, apple, windows};
+use super::{Request, android, apple, windows};
 
 /// Proposals that all four clients support.
 const COMMON_IKE: &str = "aes256gcm16-prfsha384-ecp384";
@@ -29,18 +29,23 @@ pub(super) fn ike(client: ClientKind, connection: &Connection) -> Result<IkeProp
         .ok_or_else(|| unsupported(client, "ike", &format!("connections.{}", connection.name), COMMON_IKE))
 }
 
-/// Returns `ike` with the gateway's best additional key exchanges, if the profile can make them optional. Only Apple's can.
+/// Returns `ike` with the gateway's best additional key exchanges, if the profile can make them optional. That for swanctl
+/// has them only on request, because strongSwan 5 cannot load it then.
 pub(super) fn with_post_quantum(
-    client: ClientKind,
+    &Request { client, post_quantum, .. }: &Request,
     connection: &Connection,
     ike: &IkeProposal,
 ) -> Option<IkeProposal> {
     let extends = |it: &&IkeProposal| {
         !it.additional.is_none()
             && IkeProposal::new(it.protection, it.prf, it.group) == *ike
-            && apple::ike(it).is_some()
+            && match client {
+                ClientKind::Apple => apple::ike(it).is_some(),
+                ClientKind::Swanctl => post_quantum,
+                ClientKind::Android | ClientKind::Windows => false,
+            }
     };
-    connection.ike.iter().find(extends).copied().filter(|_| client == ClientKind::Apple)
+    connection.ike.iter().find(extends).copied()
 }
 
 /// Where the gateway leaves the group for rekeys to the peer, that of `ike` gives perfect forward secrecy.

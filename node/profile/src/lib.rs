@@ -52,6 +52,8 @@ pub struct Request {
     pub without_certificate: bool,
     /// The device is to connect and reconnect by itself.
     pub always_on: bool,
+    /// The device is to offer ML-KEM, as an Apple device does in any case.
+    pub post_quantum: bool,
 }
 
 /// What the cluster knows.

@@ -14,6 +14,7 @@ use node_api::error::UserError;
 use node_api::profile::{ClientAuth, ClientKind};
 
 use super::server::Server;
+use super::swanctl;
 use super::{Profile, Request, Sources, Tunnel, algorithms, apple, plain_name};
 
 /// The longest user name in bytes (RFC 2759, 4).
@@ -71,7 +72,16 @@ pub(super) fn profile(request: &Request, sources: Sources<'_>) -> Result<Profile
     }
     // The fallback would apply to the child's required key exchanges too.
     let may_fall_back = tunnels.iter().all(|tunnel| tunnel.esp.additional.is_none());
-    let preferred_ike = algorithms::with_post_quantum(client, connection, &ike).filter(|_| may_fall_back);
+    let preferred_ike = algorithms::with_post_quantum(request, connection, &ike).filter(|_| may_fall_back);
+    if request.post_quantum && preferred_ike.is_none() && ike.additional.is_none() {
+        return Err(UserError::usage(format!("this profile for {} cannot offer ML-KEM", client.product()))
+            .why("that needs apple or swanctl, and a proposal with it in the connection's `ike`, as \"modern\" has")
+            .hint("leave out --post-quantum"));
+    }
+    if client == ClientKind::Swanctl {
+        warnings.extend(preferred_ike.map(|_| "ML-KEM needs strongSwan 6".to_owned()));
+        warnings.extend(request.always_on.then(|| swanctl::ALWAYS_ON_LIMIT.to_owned()));
+    }
     let pools = || gateway.pools_of(connection);
     let dns = distinct(pools().flat_map(|pool| pool.dns.iter().copied()).filter(|ip| is_leased(*ip)));
     let domains = distinct(pools().flat_map(|pool| pool.domains.iter().cloned()).filter(|_| !dns.is_empty()));

@@ -19,15 +19,20 @@ const RETRANSMISSION_ADVICE: &str = "\
 #   retransmit_timeout = 1
 #   retransmit_tries = 2";
 
+/// No setting of a connection changes this.
+pub(super) const ALWAYS_ON_LIMIT: &str = "strongSwan does not try again after a refused login; run `swanctl --initiate` then. \
+    After a failed name lookup it needs retry_initiate_interval = 10 in the section charon of strongswan.conf";
+
 pub(super) fn write(profile: &Profile) -> String {
     let name = &profile.name;
     let vips = [(profile.families.0, "0.0.0.0"), (profile.families.1, "::")];
     let vips: Vec<&str> = vips.into_iter().filter_map(|(is_leased, any)| is_leased.then_some(any)).collect();
+    let proposals: Vec<String> = profile.preferred_ike.iter().chain([&profile.ike]).map(ike_text).collect();
     let mut connection = vec![
         "version = 2".to_owned(),
         format!("remote_addrs = {}", profile.server.address),
         format!("vips = {}", vips.join(", ")),
-        format!("proposals = {}", ike_text(&profile.ike)),
+        format!("proposals = {}", proposals.join(", ")),
         format!("dpd_delay = {}s", if profile.server.has_own_addresses { 5 } else { 30 }),
         "keyingtries = 0".to_owned(),
     ];
@@ -53,6 +58,11 @@ pub(super) fn write(profile: &Profile) -> String {
             .filter(|_| !profile.always_on)
             .map(|it| format!("#   swanctl --initiate --ike {name} --child {}", it.name)),
     );
+    if profile.always_on {
+        lines.extend(
+            ALWAYS_ON_LIMIT.split_inclusive(". ").map(|sentence| format!("# {}", sentence.trim_end())),
+        );
+    }
     if profile.server.has_own_addresses {
         lines.push(RETRANSMISSION_ADVICE.to_owned());
     }

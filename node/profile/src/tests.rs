@@ -58,6 +58,7 @@ fn request(client: ClientKind) -> Request {
         password: None,
         without_certificate: false,
         always_on: false,
+        post_quantum: false,
     }
 }
 
@@ -309,6 +310,20 @@ fn apple_profile_offers_ml_kem_with_a_fallback_if_the_gateway_has_both() {
     ] {
         let xml = compact(&with_proposals(&format!("{ike:?}"), r#""modern""#), &request(Apple));
         assert_eq!((xml.contains(fallback), xml.contains(method)), expected, "{ike}");
+    }
+}
+
+#[test]
+fn swanctl_profile_offers_ml_kem_on_request() {
+    let proposals = "proposals=aes256gcm16-prfsha256-x25519-ke1_mlkem768,aes256gcm16-prfsha256-x25519dpd";
+    let on_request = |client, post_quantum| Request { post_quantum, ..request(client) };
+    assert_eq!(
+        [false, true].map(|it| compact(STAFF, &on_request(Swanctl, it)).contains(proposals)),
+        [false, true]
+    );
+    let classic = with_proposals(r#""aes256gcm16-prfsha384-x25519""#, r#""modern""#);
+    for (gateway, client) in [(STAFF, Windows), (&classic, Swanctl)] {
+        assert!(derive(gateway, &on_request(client, true)).unwrap_err().what.contains("ML-KEM"));
     }
 }
 

@@ -77,8 +77,17 @@ impl Daemon {
 }
 
 fn request(call: call::Profile) -> ControlResult<Request> {
-    let call::Profile { user, client, connection, server, ca, password, without_certificate, always_on } =
-        call;
+    let call::Profile {
+        user,
+        client,
+        connection,
+        server,
+        ca,
+        password,
+        without_certificate,
+        always_on,
+        post_quantum,
+    } = call;
     let ca = ca.map(|HexSecret(pem)| Certificate::from_pem(pem.as_bytes())).transpose();
     let ca = ca.map_err(|_| UserError::usage("--ca contains no readable certificate"))?.unwrap_or_default();
     Ok(Request {
@@ -90,6 +99,7 @@ fn request(call: call::Profile) -> ControlResult<Request> {
         password: password.map(|it| it.0),
         without_certificate,
         always_on,
+        post_quantum,
     })
 }
 
