@@ -95,6 +95,18 @@ impl Compiler<'_> {
                     "connection {name:?} has {subnets} local networks; clients can be sent {SUBNETS_MAX}"
                 ));
             }
+            let selectors = connection.children.iter().flat_map(|child| &child.local_ts);
+            let has_ports = |it: &&Selector| (it.protocol, it.start_port, it.end_port) != (0, 0, u16::MAX);
+            // ICMP of the other family has a warning of its own.
+            let can_match = |it: &&Selector| it.protocol != if it.start.is_ipv4() { 58 } else { 1 };
+            if let Some(selector) =
+                selectors.filter(can_match).find(has_ports).filter(|_| !connection.pools.is_empty())
+            {
+                warn(format!(
+                    "Android's built-in client ends its session with connection {name:?}, because local_ts has a protocol or port: {selector}"
+                ))
+                .help("list whole networks in local_ts, and restrict them with access rules (docs/clients/access.md)");
+            }
             // Before cluster version 5, a rekey needs the room of one Child SA.
             let limit = CHILDREN_PER_IKE_SA - usize::from(self.dialect < Dialect::V5);
             let count = connection.children.len();
@@ -171,6 +183,20 @@ mod tests {
                 &format!("[connections.c.children.n{n}]\nlocal_ts = {local_ts}\nremote_ts = {remote_ts}\n");
         }
         GatewaySource { toml, ..GatewaySource::default() }
+    }
+
+    #[test]
+    fn port_in_local_ts_is_warned_of_only_beside_a_pool() {
+        for (pool, local_ts, expected) in [
+            ("pool = \"p\"", "10.10.0.5/32[tcp/443]", true),
+            ("pool = \"p\"", "10.10.0.5/32", false),
+            ("", "10.10.0.5/32[tcp/443]", false),
+        ] {
+            let children = [(format!("[{local_ts:?}]"), "[\"dynamic\"]".to_owned())];
+            let source = source("addresses = \"10.99.0.0/16\"", pool, &children);
+            let (_, report) = crate::examine(&source.with_dialect(ipsec::policy::Dialect::LATEST), 1);
+            assert_eq!(format!("{report:?}").contains("Android's built-in client"), expected, "{report:?}");
+        }
     }
 
     #[test]
