@@ -90,6 +90,7 @@ pub use initiator::StartTrigger;
 pub use initiator::gap::{incomplete_children, missing_networks};
 pub use initiator::notice::{Notice, NoticeKind};
 pub use initiator::packet::TriggerPacket;
+pub use initiator::remainder::unserved_networks;
 pub use negotiate::fits_one_offer;
 pub use nodes::{NodeAddress, NodeState};
 pub use outline::{HandshakeKeys, Outline};

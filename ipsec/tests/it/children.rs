@@ -1,7 +1,7 @@
 //! Which Child SAs the initiator requests: `start` per child, and the networks that a peer has narrowed away.
 
 use ipsec::datagram::Datagram;
-use ipsec::ike::{Event, SaCommand, StartTrigger, missing_networks};
+use ipsec::ike::{Event, Notice, NoticeKind, SaCommand, StartTrigger, missing_networks, unserved_networks};
 use ipsec::limits::CHILDREN_PER_IKE_SA;
 use ipsec::policy::{Child, Gateway, Start};
 use ipsec::record::ChildRecord;
@@ -95,6 +95,53 @@ fn narrowed_child_is_completed_pair_by_pair() {
     sites.pass_in_steps(5_000);
     assert_pairs(&sites, &PAIRS);
     assert!(!sites.lyon.events.iter().any(|event| matches!(event, Event::NetworksRefused { .. })));
+}
+
+#[test]
+fn refused_first_child_does_not_lead_the_next_attempt() {
+    let mut sites = Sites::initiating(|lyon, _| {
+        add_child(lyon, "10.10.0.0/24", "10.99.0.0/24");
+        lyon.connections[0].children.reverse();
+    });
+    sites.pass(0);
+    let refused = |event: &Event| match event {
+        Event::StartFailed { diagnosis, .. } => diagnosis.child.clone(),
+        _ => None,
+    };
+    let first = sites.lyon.gateway.connections[0].children[0].name.clone();
+    assert_eq!(sites.lyon.events.iter().find_map(refused), Some(first));
+    // The peer closes every IKE SA that has no child.
+    for _ in 0..20 {
+        let empty = Vec::from_iter(sites.paris.records.values().filter(|it| it.is_empty()).map(|it| it.spi));
+        empty.into_iter().for_each(|spi| sites.paris.submit(SaCommand::Terminate(spi)));
+        sites.pass(500);
+    }
+    sites.assert_one();
+}
+
+#[test]
+fn administrator_requests_the_rest_of_a_widened_network() {
+    for (at_peer, left) in [("10.20.0.0/22", 0), ("10.20.0.0/23", 1), ("10.20.1.0/24", 2)] {
+        let mut sites = Sites::initiating(|lyon, paris| {
+            lyon.connections[0].children[0].remote_ts = selectors(&["10.20.1.0/24"]);
+            paris.connections[0].children[0].local_ts = selectors(&[at_peer]);
+        })
+        .connect();
+        sites.lyon.gateway.connections[0].children[0].remote_ts = selectors(&["10.20.0.0/22"]);
+        let unserved = |sites: &Sites| {
+            let (gateway, record) = (&sites.lyon.gateway, sites.lyon.only());
+            unserved_networks(gateway, &gateway.connections[0], &record, std::slice::from_ref(&record))
+        };
+        let (names, parts): (Vec<_>, Vec<_>) = unserved(&sites).into_iter().unzip();
+        assert_eq!(parts, ["10.10.0.0/24 to 10.20.0.0/24", "10.10.0.0/24 to 10.20.2.0/23"]);
+
+        let kind = NoticeKind::RequestChildren { names, by_administrator: true, packet: None };
+        let notice = Notice { connection: NAME.into(), spi: sites.lyon.only().spi, kind };
+        sites.lyon.engine(|endpoint, ctx| endpoint.notice(notice, ctx));
+        sites.pass_in_steps(2_000);
+        sites.assert_one();
+        assert_eq!((unserved(&sites).len(), sites.failures()), (left, Vec::new()), "{at_peer}");
+    }
 }
 
 #[test]

@@ -178,6 +178,9 @@ pub struct Initiated {
     pub owner: Option<String>,
     /// False if the connection and all its children were already up.
     pub initiated: bool,
+    /// The parts of its networks that the peer has not accepted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unserved: Vec<String>,
 }
 
 mod hex_spi {

@@ -16,6 +16,9 @@ pub struct InitiateArgs {
 
 pub fn execute(args: InitiateArgs, context: &Context) -> Result<Exit, UserError> {
     let initiated = context.call(call::Initiate { connection: args.connection })?;
+    for part in &initiated.unserved {
+        context.out.warn(&format!("warning: the peer has not accepted {part}"));
+    }
     context.finish(&initiated, text, rows)
 }
 

@@ -300,7 +300,8 @@ REVISION  APPLIED                   BY      COMMENT
     );
     let spi = ipsec::types::Spi(0x1f88_01d3);
     let (connection, peer_id) = ("branch".into(), "branch1".into());
-    let initiated = api::Initiated { connection, peer_id, spi, owner: None, initiated: true };
+    let initiated =
+        api::Initiated { connection, peer_id, spi, owner: None, initiated: true, unserved: Vec::new() };
     assert_eq!(
         initiate::text(&initiated),
         "branch is up: IKE SA 000000001f8801d3 with branch1\nundo:  pontoon terminate 000000001f8801d3\n"

@@ -39,6 +39,8 @@ pub struct Diagnosis {
     pub ike_id: Option<Identity>,
     /// The connection that was used, or that came nearest.
     pub connection: Option<String>,
+    /// The child that the peer has refused.
+    pub child: Option<String>,
     /// What the peer sent.
     pub offered: Option<String>,
     /// What the gateway is configured with.
@@ -69,6 +71,7 @@ impl Diagnosis {
             peer: None,
             ike_id: None,
             connection: None,
+            child: None,
             offered: None,
             accepted: None,
         }
@@ -92,6 +95,11 @@ impl Failure {
         self.diagnosis.connection = Some(record.connection.clone());
         self.diagnosis.address = Some(record.path.peer.ip());
         self.of(Some(record.peer_id.clone()))
+    }
+
+    pub fn of_child(mut self, child: Option<&String>) -> Failure {
+        self.diagnosis.child = child.cloned();
+        self
     }
 
     pub fn offered(mut self, text: String) -> Failure {

@@ -199,10 +199,13 @@ impl Endpoint {
         path: Path,
         ctx: &Context<'_>,
     ) -> Result<(&'c Child, Vec<Selector>), Reason> {
-        let preferred = trapped.or(self.starts.wanted(connection).next()).or(connection.children.first());
+        let wanted: Vec<&Child> = self.starts.wanted(connection).collect();
+        let turn = self.starts.connections.get(&connection.name).map_or(0, |start| start.child_turn);
+        let in_turn = turn.checked_rem(wanted.len()).map(|at| wanted[at]);
+        let preferred = trapped.or(in_turn).or(connection.children.first());
         let preferred = preferred.ok_or(Cause::Reconfigured.because("the connection has no child"))?;
         let automatic = connection.children.iter().filter(|child| connection.start_of(child) != Start::None);
-        let candidates = [preferred].into_iter().chain(self.starts.wanted(connection)).chain(automatic);
+        let candidates = [preferred].into_iter().chain(wanted).chain(automatic);
         candidates
             .map(|child| (child, remote_ts_to_request(ctx.gateway, connection, child, path).into_owned()))
             .find(|(_, remote_ts)| !remote_ts.is_empty())
@@ -225,8 +228,20 @@ impl Endpoint {
             return abort_auth(CloseReason::Unconfigured);
         };
         let error = payloads.error().map(|notify| notify.kind);
+        // Some peers refuse the child without authenticating themselves.
+        let is_child_refused = match error {
+            Some(NotifyType::TS_UNACCEPTABLE | NotifyType::NO_PROPOSAL_CHOSEN) => true,
+            other => other.is_some() && payloads.auth().is_some(),
+        };
+        if let Some(start) = self.starts.connections.get_mut(name).filter(|_| is_child_refused) {
+            start.child_turn = start.child_turn.wrapping_add(1);
+        }
+        let refusal = |text, proposal| {
+            let (reason, notify) = peer_error(text, error, proposal);
+            (Failure::from(reason).of_child(is_child_refused.then_some(&ours.child.name)), notify)
+        };
         if payloads.auth().is_none() {
-            let failure = peer_error("the peer refused IKE_AUTH", error, Cause::IkeProposal);
+            let failure = refusal("the peer refused IKE_AUTH", Cause::IkeProposal);
             return Conclusion {
                 steps: vec![Step::Remove { why: CloseReason::Refused }],
                 events: vec![self.start_failed(name, failure, ctx)],
@@ -247,8 +262,8 @@ impl Endpoint {
             }
         };
         if let Some((steps, event)) = self.follow_redirect(record, payloads, ctx) {
-            let refusal = (Cause::PeerRefused.because("invalid REDIRECT, or too many redirects"), None);
-            let events = vec![if steps.is_empty() { self.start_failed(name, refusal, ctx) } else { event }];
+            let invalid = (Cause::PeerRefused.because("invalid REDIRECT, or too many redirects"), None);
+            let events = vec![if steps.is_empty() { self.start_failed(name, invalid, ctx) } else { event }];
             let steps = vec![Step::SetPhase(Phase::Closing { why: CloseReason::Redirected })];
             return Conclusion { steps, events, ..Conclusion::default() };
         }
@@ -280,7 +295,7 @@ impl Endpoint {
         if error.is_some() {
             events.push(self.start_failed(
                 name,
-                peer_error("the peer refused the child SA", error, Cause::EspProposal),
+                refusal("the peer refused the child SA", Cause::EspProposal),
                 ctx,
             ));
             return Conclusion { steps, events, ..Conclusion::default() };

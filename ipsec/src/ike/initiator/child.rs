@@ -12,10 +12,11 @@ use crate::wire::{ExchangeType, NotifyType, Payloads};
 use super::failure_event;
 use super::gap::{Gap, Origin, Pair, gaps, serves, with_siblings};
 use super::packet::{DeclinedServices, TriggerPacket};
+use super::remainder::remainders;
 use crate::ike::create_child::{
     RequestedChild, child_from_response, is_at_learned_address, remote_ts_to_request,
 };
-use crate::ike::diagnosis::{Cause, Reason, peer_error};
+use crate::ike::diagnosis::{Cause, Failure, Reason, peer_error};
 use crate::ike::exchange::{Conclusion, OutgoingRequest};
 use crate::ike::follow_up::{keyed_child, new_child};
 use crate::ike::informational::delete_ike;
@@ -30,6 +31,8 @@ pub(in crate::ike) struct Round {
     children: BTreeSet<String>,
     /// The packet that has begun the round, if any.
     packet: Option<TriggerPacket>,
+    /// An administrator has begun the round.
+    has_remainders: bool,
     requested: Option<Gap>,
     answered: BTreeSet<Gap>,
     /// The pairs whose refusal has been reported, in this round or an earlier one.
@@ -57,6 +60,7 @@ impl Endpoint {
         round.children.extend(names);
         round.packet = round.packet.or(packet);
         if by_administrator {
+            round.has_remainders = true;
             round.answered.clear();
             round.reported.clear();
             round.abandoned.clear();
@@ -97,13 +101,18 @@ impl Endpoint {
             let of_packet = round.packet.iter().flat_map(|it| it.gaps(connection, policy, record, &sas, ctx));
             let of_packet =
                 of_packet.filter(|gap| !(is_declined && matches!(gap.origin, Origin::PacketPorts(_))));
-            let mut all = of_packet.chain(gaps(ctx.gateway, connection, policy, record, &sas));
+            let rest =
+                round.has_remainders.then(|| remainders(ctx.gateway, connection, policy, record, &sas));
+            let mut all = of_packet
+                .chain(gaps(ctx.gateway, connection, policy, record, &sas))
+                .chain(rest.into_iter().flatten());
             Some((policy, all.find(|gap| !round.answered.contains(gap) && !round.abandoned.contains(gap))?))
         });
         let Some((policy, gap)) = next else {
             round.children.clear();
             round.answered.clear();
             round.packet = None;
+            round.has_remainders = false;
             return None;
         };
         Some((policy, round.requested.insert(gap).clone(), round.packet))
@@ -159,7 +168,11 @@ impl Endpoint {
                 sa.timers.enqueue(SaCommand::CreateMissingChildren(record.spi));
                 return Conclusion { refused: true, ..Conclusion::default() };
             }
-            let pair = self.continue_round(record.spi).and_then(|gap| gap.pair);
+            let gap = self.continue_round(record.spi);
+            if gap.as_ref().is_some_and(|gap| gap.origin == Origin::Remainder) {
+                return Conclusion { refused: true, ..Conclusion::default() };
+            }
+            let pair = gap.and_then(|gap| gap.pair);
             if let Some(pair) = pair.filter(|_| error.kind != NotifyType::TEMPORARY_FAILURE) {
                 let events =
                     Vec::from_iter(self.report_pair(record, &requested.name, pair, Some(error.kind)));
@@ -167,8 +180,8 @@ impl Endpoint {
             }
             let (reason, notify) =
                 peer_error("the peer refused an additional child SA", Some(error.kind), Cause::EspProposal);
-            let events =
-                vec![failure_event(name, (reason.into(), notify), Some(record.path.peer.ip()), None, ctx)];
+            let failure = Failure::from(reason).of_child(Some(&requested.name));
+            let events = vec![failure_event(name, (failure, notify), Some(record.path.peer.ip()), None, ctx)];
             // Some peers create Child SAs only in IKE_AUTH.
             //= IK-79
             let useless = error.kind == NotifyType::NO_ADDITIONAL_SAS && record.children.is_empty();
@@ -221,7 +234,7 @@ impl Endpoint {
         let (sa, pair) = (self.sas.get_mut(&record.spi)?, gap.pair?);
         let round = sa.round.as_mut()?;
         let is_filled = match gap.origin {
-            Origin::Configuration => serves(new, &pair),
+            Origin::Configuration | Origin::Remainder => serves(new, &pair),
             _ => round.packet.is_some_and(|it| it.is_carried_by(new)),
         };
         if is_filled {
@@ -236,10 +249,11 @@ impl Endpoint {
             }
         }
         // The gap of one packet stays open, because the peer may accept the next packet with the same gap.
+        let is_silent = serves(new, &pair) || gap.origin == Origin::Remainder;
         if matches!(gap.origin, Origin::Configuration | Origin::PacketAfterHostPair) {
             round.abandoned.insert(gap);
         }
-        if serves(new, &pair) { None } else { self.report_pair(record, &new.name, pair, None) }
+        if is_silent { None } else { self.report_pair(record, &new.name, pair, None) }
     }
 
     /// Marks the outstanding request as answered and queues the next. Returns its gap.

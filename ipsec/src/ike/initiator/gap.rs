@@ -2,7 +2,7 @@
 //!
 //! Many peers accept only one pair of networks per Child SA, and narrow a request to it (RFC 7296, 2.9). Each remaining
 //! pair needs a Child SA of its own, under the same name. A pair that the peer has narrowed in itself counts as served
-//! here; `packet` requests the rest when traffic needs it.
+//! here; `packet` requests the rest when traffic needs it, and `remainder` on command.
 
 use std::sync::Arc;
 
@@ -34,6 +34,8 @@ pub(super) enum Origin {
     PacketPorts(u16),
     /// Like `Packet`, without those selectors. The peer may have taken only the first selectors of an earlier request.
     PacketAfterHostPair,
+    /// An administrator requests the rest of a pair (`remainder`). Its refusal is no failure.
+    Remainder,
 }
 
 /// Returns the names of the children that `sas` lack, wholly or in part. `record` is the one of them whose addresses

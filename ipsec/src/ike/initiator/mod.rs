@@ -27,6 +27,7 @@ pub(super) mod notice;
 pub(super) mod packet;
 mod reconcile;
 mod redirect;
+pub(super) mod remainder;
 mod target;
 mod unresponsive;
 
@@ -97,6 +98,8 @@ struct Start {
     target: Option<IpAddr>,
     /// Selects the node from whose own address the attempts are made. It stays after a success.
     source_turn: usize,
+    /// Selects the child that IKE_AUTH requests. Some peers close the IKE SA if they refuse it, so a refusal moves on to the next.
+    child_turn: usize,
     /// The last attempt has failed in a way that another source address may avoid, unlike an early Delete or a rejected commit.
     is_source_suspect: bool,
     redirect: Option<Box<Redirect>>,
@@ -508,6 +511,7 @@ impl Default for Start {
             attempt: None,
             target: None,
             source_turn: 0,
+            child_turn: 0,
             is_source_suspect: false,
             redirect: None,
             redirected_at: Vec::new(),

@@ -148,7 +148,7 @@ impl TriggerPacket {
         let lacks_only_ports = match origin {
             Origin::Packet => false,
             Origin::PacketPorts(_) => true,
-            Origin::Configuration | Origin::PacketAfterHostPair => return,
+            Origin::Configuration | Origin::PacketAfterHostPair | Origin::Remainder => return,
         };
         let (exact, addresses) = (self.selectors(), self.addresses());
         for (selectors, exact, address) in [(local, exact.0, addresses.0), (remote, exact.1, addresses.1)] {
@@ -190,7 +190,7 @@ impl TriggerPacket {
     }
 
     /// Narrows one side of `pair` around the packet, until `sa` carries none of it. Only addresses are narrowed.
-    fn exclude(&self, pair: Pair, sa: &ChildRecord) -> Pair {
+    pub(super) fn exclude(&self, pair: Pair, sa: &ChildRecord) -> Pair {
         if !serves(sa, &pair) {
             return pair;
         }

@@ -1,16 +1,18 @@
 //! `pontoon initiate`: the owner of the connection's segment initiates it, whichever node receives the command.
 //!
-//! It succeeds once every child has all its pairs of networks, and fails at the first refusal.
+//! It succeeds once every child has all its pairs of networks, and fails at the first refusal. It also requests the rest of
+//! narrowed networks, but only reports those that the peer refuses.
 
 use std::time::Duration;
 
-use ipsec::ike::{Notice, NoticeKind};
+use ipsec::ike::{Notice, NoticeKind, unserved_networks};
 use ipsec::policy::Identity;
 use ipsec::record::{IkeRecord, Phase};
-use ipsec::types::Segment;
+use ipsec::types::{Segment, Spi};
 use node_api as api;
 use node_api::error::UserError;
 use node_control::{ControlResult, Handle, call};
+use raft::Cluster;
 use raft::state::State;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -27,6 +29,8 @@ use crate::segment::{Message, notices};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of requests for the missing children. Each waits a few seconds for the result.
 const ROUNDS_MAX: usize = 40;
+/// The polls for which the requests for the rest of narrowed networks may go on. A command has 5 s by default.
+const REMAINDER_POLLS: usize = 4;
 /// Time to wait for the IKE SA after the connection's segment has moved. A failure then causes no event here.
 const MOVED_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -106,11 +110,13 @@ impl Handle<call::Initiate> for Daemon {
                     continue;
                 }
             }
+            let (has_grown, unserved) = self.request_remainders(&cluster, record.spi).await;
             return Ok(api::Initiated {
                 peer_id: record.peer_id.to_string(),
                 spi: record.spi,
                 owner: owner.and_then(|owner| name_of(&state, owner.node)),
-                initiated,
+                initiated: initiated || has_grown,
+                unserved,
                 connection: connection.clone(),
             });
         }
@@ -129,6 +135,39 @@ async fn start(mailbox: &Mailbox<Message>, connection: &str) -> ControlResult<()
 }
 
 impl Daemon {
+    /// Requests the parts of networks that the Child SAs of the IKE SA `spi` leave out. Returns whether it has gained any, and
+    /// describes the others.
+    async fn request_remainders(&self, cluster: &Cluster, spi: Spi) -> (bool, Vec<String>) {
+        let unserved = || {
+            let (state, gateway) = (cluster.state(), self.gateway.load());
+            let record = state.record(spi)?.clone();
+            let sas = notices::usable_sas(&state, &record);
+            Some((
+                unserved_networks(&gateway, gateway.connection(&record.connection)?, &record, &sas),
+                record,
+            ))
+        };
+        let Some((before, mut seen)) = unserved().filter(|(parts, _)| !parts.is_empty()) else {
+            return (false, Vec::new());
+        };
+        let names = before.iter().map(|(child, _)| child.clone()).collect();
+        let kind = NoticeKind::RequestChildren { names, by_administrator: true, packet: None };
+        let notice = Notice { connection: seen.connection.clone(), spi, kind };
+        // An owner that does not request them leaves them in the result.
+        let _ = notices::send(&self.rpc, &cluster.state(), notice).await;
+        for _ in 0..REMAINDER_POLLS {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let Some(record) = cluster.state().record(spi).cloned() else { break };
+            let has_ended = record.outstanding.is_none() && record.next_request == seen.next_request;
+            seen = record;
+            if has_ended {
+                break;
+            }
+        }
+        let after = unserved().map_or_else(|| before.clone(), |(parts, _)| parts);
+        (after != before, after.into_iter().map(|(child, part)| format!("{part} (child {child})")).collect())
+    }
+
     fn remote_identity(&self, connection: &str) -> ControlResult<Option<Identity>> {
         let gateway = self.gateway.load();
         let known = gateway.connection(connection).ok_or_else(|| {

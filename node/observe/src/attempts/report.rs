@@ -184,7 +184,8 @@ fn details(outcome: &Outcome) -> Details {
 }
 
 fn outcome(diagnosis: Diagnosis, why: &str, notify: Option<NotifyType>) -> Outcome {
-    let Diagnosis { cause, address, peer, ike_id, connection, offered, accepted } = diagnosis;
+    let Diagnosis { cause, address, peer, ike_id, connection, child, offered, accepted } = diagnosis;
+    let why = &child.map_or_else(|| why.to_owned(), |child| format!("child {child}: {why}"));
     Outcome {
         peer_id: peer.as_ref().map(identity),
         ike_id: ike_id.filter(|id| peer.as_ref() != Some(id)).as_ref().map(identity),
