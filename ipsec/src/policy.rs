@@ -120,6 +120,8 @@ pub enum Dialect {
     V4,
     /// The keys and meanings of cluster version 5.
     V5,
+    /// The keys and meanings of cluster version 6.
+    V6,
 }
 
 /// One `[connections.NAME]`.
@@ -339,7 +341,7 @@ impl Auth<Arc<TrustStore>> {
 }
 
 impl Dialect {
-    pub const LATEST: Dialect = Dialect::V5;
+    pub const LATEST: Dialect = Dialect::V6;
 
     /// Returns the dialect of the revisions that a cluster of this version stores.
     pub fn of_cluster_version(version: u32) -> Dialect {
@@ -348,7 +350,8 @@ impl Dialect {
             2 => Dialect::V2,
             3 => Dialect::V3,
             4 => Dialect::V4,
-            _ => Dialect::V5,
+            5 => Dialect::V5,
+            _ => Dialect::V6,
         }
     }
 }

@@ -9,9 +9,12 @@ use std::net::IpAddr;
 
 use crypto::hash::sha1;
 use crypto::kex::Group;
+use crypto::prf::Prf;
 
 use crate::limits;
-use crate::policy::{AdditionalKe, Child, Connection, EspProposal, Gateway, IkeProposal, Matching, Selector};
+use crate::policy::{
+    AdditionalKe, Auth, Child, Connection, EspProposal, Gateway, IkeProposal, Matching, Selector,
+};
 use crate::record::EspSuite;
 use crate::types::{ChildSpi, Spi};
 use crate::wire::{Proposal, ProtocolId, Sa, Transform, TransformType, Ts};
@@ -38,10 +41,15 @@ pub(super) fn ike(
     if connections.iter().any(|it| it.is_served_at(local)) {
         connections.retain(|it| it.is_served_at(local));
     }
+    let avoids_aead = needs_separate_integrity(connections.iter().copied(), &offer, offered);
     match gateway.matching {
         // The connection that fits the address best must not be excluded by the suite of another.
-        Matching::Best => connections.iter().find_map(|it| best(|| it.ike.iter(), &offer, offered)),
-        _ => best(|| connections.iter().flat_map(|connection| &connection.ike), &offer, offered),
+        Matching::Best => {
+            connections.iter().find_map(|it| best(|| it.ike.iter(), &offer, (offered, avoids_aead)))
+        }
+        _ => {
+            best(|| connections.iter().flat_map(|connection| &connection.ike), &offer, (offered, avoids_aead))
+        }
     }
 }
 
@@ -51,7 +59,25 @@ pub(super) fn ike_for_connection(
     offer: &Sa,
     offered: Option<Group>,
 ) -> Option<(IkeProposal, Proposal)> {
-    best(|| connection.ike.iter(), &offer.proposals.iter().collect::<Vec<_>>(), offered)
+    let offer: Vec<&Proposal> = offer.proposals.iter().collect();
+    let avoids_aead = needs_separate_integrity([connection].into_iter(), &offer, offered);
+    best(|| connection.ike.iter(), &offer, (offered, avoids_aead))
+}
+
+/// Returns true for the offer of Android, if it may present a certificate. Before release 13 it cannot fragment a message under
+/// an AEAD. It begins with MODP-4096 and with a proposal that has a separate integrity algorithm and the PRF AES-XCBC.
+fn needs_separate_integrity<'a>(
+    mut connections: impl Iterator<Item = &'a Connection>,
+    offer: &[&Proposal],
+    offered: Option<Group>,
+) -> bool {
+    let is_of_android = |first: &&Proposal| {
+        first.has(TransformType::INTEG)
+            && first.of(TransformType::PRF).any(|it| it.as_prf() == Some(Prf::AesXcbc))
+    };
+    offered == Some(Group::Modp4096)
+        && offer.first().is_some_and(is_of_android)
+        && connections.any(|it| matches!(it.remote_auth, Auth::Certificate(_)))
 }
 
 /// Selects our first acceptable suite with the group of the KE payload, or else our first acceptable suite (the peer
@@ -63,7 +89,7 @@ pub(super) fn ike_for_connection(
 fn best<'a, Ours: Iterator<Item = &'a IkeProposal>>(
     ours: impl Fn() -> Ours,
     offer: &[&Proposal],
-    offered: Option<Group>,
+    (offered, avoids_aead): (Option<Group>, bool),
 ) -> Option<(IkeProposal, Proposal)> {
     let fit = |suite: &IkeProposal| {
         let answer = offer.iter().find_map(|proposal| match_ike(proposal, suite))?;
@@ -74,7 +100,10 @@ fn best<'a, Ours: Iterator<Item = &'a IkeProposal>>(
     [false, true].into_iter().find_map(|legacy| {
         let possible = move |suite: &&IkeProposal| additional || suite.additional.is_none();
         let ours = || ours().filter(move |suite| possible(suite) && suite.is_legacy() == legacy);
-        ours().filter(|suite| Some(suite.group) == offered).find_map(fit).or_else(|| ours().find_map(fit))
+        let with_group = || ours().filter(|suite| Some(suite.group) == offered);
+        let without_aead = || with_group().filter(|suite| suite.protection.integ().is_some()).find_map(fit);
+        let preferred = avoids_aead.then(without_aead).flatten();
+        preferred.or_else(|| with_group().find_map(fit)).or_else(|| ours().find_map(fit))
     })
 }
 

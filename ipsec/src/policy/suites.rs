@@ -5,7 +5,7 @@ use crypto::cipher::{Cipher, Integ, Protection};
 use crypto::kex::Group;
 use crypto::prf::Prf;
 
-use super::{AdditionalKe, EspProposal, IkeProposal};
+use super::{AdditionalKe, Dialect, EspProposal, IkeProposal};
 
 /// In order of preference (IN-1).
 const MODERN: &[(Cipher, Option<Integ>)] = &[
@@ -59,13 +59,18 @@ pub fn legacy_ike() -> Vec<IkeProposal> {
     suites.filter(IkeProposal::is_legacy).collect()
 }
 
-/// Returns the IKE proposals that `legacy` also has from cluster version 5. Android 11 has no PRF with SHA-2, and no
-/// integrity algorithm with SHA-1.
-pub fn legacy_aead_ike() -> Vec<IkeProposal> {
+/// Returns the IKE proposals that `legacy` also has in `dialect`. Android 11 has no PRF with SHA-2, and no integrity algorithm
+/// with SHA-1. With a certificate it needs AES-CBC.
+pub fn android_11_ike(dialect: Dialect) -> Vec<IkeProposal> {
+    let all = [
+        (Dialect::V5, Cipher::AesGcm256, None),
+        (Dialect::V6, Cipher::AesCbc256, Some(Integ::HmacSha256_128)),
+    ];
+    let known = all.into_iter().filter(|(from, ..)| dialect >= *from);
     let suites = |protection| {
         [Group::Modp4096, Group::Modp2048].map(|group| IkeProposal::new(protection, Prf::HmacSha1, group))
     };
-    protections(&[(Cipher::AesGcm256, None)]).flat_map(suites).collect()
+    known.filter_map(|(_, cipher, integ)| Protection::new(cipher, integ)).flat_map(suites).collect()
 }
 
 /// Returns the `legacy` ESP proposals. With any group, Windows offers only HMAC-SHA-1 for ESP integrity.

@@ -19,7 +19,7 @@ pub fn exceeded(source: &GatewaySource) -> Vec<Diagnostic> {
             ],
             "this is the limit of cluster version 1; `pontoon upgrade` raises it",
         ),
-        Dialect::V2 | Dialect::V3 | Dialect::V4 | Dialect::V5 => (
+        Dialect::V2 | Dialect::V3 | Dialect::V4 | Dialect::V5 | Dialect::V6 => (
             vec![
                 ("bytes in its text and referenced files", text + files, stored::LARGE_LEN_MAX),
                 ("referenced files", count, stored::LARGE_FILES_MAX),

@@ -367,11 +367,12 @@ pub const RESTRICTIONS_MARKER: &str = "pontoon:reject-radius-restrictions";
 pub(crate) const PATH_RULES_MARKER: &str = "pontoon:rfc-5280-paths";
 
 /// The names of the entries that mark the dialect of a revision. They are stored in the log: never change them.
-const DIALECT_MARKERS: [(Dialect, &str); 4] = [
+const DIALECT_MARKERS: [(Dialect, &str); 5] = [
     (Dialect::V2, "pontoon:dialect-2"),
     (Dialect::V3, "pontoon:dialect-3"),
     (Dialect::V4, "pontoon:dialect-4"),
     (Dialect::V5, "pontoon:dialect-5"),
+    (Dialect::V6, "pontoon:dialect-6"),
 ];
 
 fn is_marker(name: &str) -> bool {

@@ -143,10 +143,7 @@ pub fn check_word(word: &str, dialect: Dialect) -> Result<(), InvalidValue> {
 pub fn ike(text: &str, dialect: Dialect) -> Result<Vec<IkeProposal>, InvalidValue> {
     match text {
         "modern" => return Ok(profiles::modern_ike()),
-        "legacy" if dialect >= Dialect::V5 => {
-            return Ok([profiles::legacy_ike(), profiles::legacy_aead_ike()].concat());
-        }
-        "legacy" => return Ok(profiles::legacy_ike()),
+        "legacy" => return Ok([profiles::legacy_ike(), profiles::android_11_ike(dialect)].concat()),
         _ => {}
     }
     let words = Algorithms::read(text, dialect)?;

@@ -260,6 +260,7 @@ impl Change {
                 Dialect::V3 => 3,
                 Dialect::V4 => 4,
                 Dialect::V5 => 5,
+                Dialect::V6 => 6,
             };
             notices.push(format!(
                 "from this revision on, the configuration is read by the rules of cluster version {version}; see \

@@ -44,7 +44,7 @@ impl RoutePlan {
         let mut plan = RoutePlan { bypasses: gateway.dialect >= Dialect::V2, ..RoutePlan::default() };
         plan.forged_source = match gateway.dialect {
             _ if gateway.trusts_sources => ForgedSource::Ignore,
-            Dialect::V5 => ForgedSource::Drop,
+            Dialect::V5 | Dialect::V6 => ForgedSource::Drop,
             Dialect::V1 | Dialect::V2 | Dialect::V3 | Dialect::V4 => ForgedSource::Count,
         };
         let mut of_pool: BTreeMap<&str, BTreeSet<Selector>> = BTreeMap::new();

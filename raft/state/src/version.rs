@@ -25,7 +25,7 @@ use super::members::Members;
 use super::outcome::Refusal;
 
 /// The highest cluster version of this release.
-pub const LATEST_VERSION: u32 = 5;
+pub const LATEST_VERSION: u32 = 6;
 
 /// The first cluster version in which leases and Raft's timeouts adapt to the machines.
 pub(super) const ADAPTIVE_TIMING_FROM: u32 = 5;

@@ -85,6 +85,26 @@ fn every_profile_survives_a_drain_and_a_cold_start() {
     }
 }
 
+#[test]
+fn only_android_gets_aes_cbc_where_certificates_are_accepted() {
+    let corp = Corp::new(Key::Rsa);
+    for profile in PROFILES.iter().filter(|it| it.expected.0.starts_with("aes256gcm16")) {
+        let mut gateway = gateway(profile, &corp);
+        gateway.connections[0].remote_auth = Auth::Certificate(trusting(&corp.root));
+        let mut lab = Lab::with(gateway);
+        let (_, request) = start_client(&mut lab, profile, &corp);
+        let response = ipsec::wire::Message::parse(&lab.deliver_all(&request)[0].octets).unwrap();
+        // The others may be asked for another group first.
+        let chosen = response.payloads.sa().map(|sa| &sa.proposals[0]);
+        assert_eq!(
+            chosen.is_some_and(|it| it.of(ipsec::wire::TransformType::INTEG).any(|it| !it.is_none())),
+            profile.name.starts_with("Android"),
+            "{}",
+            profile.name
+        );
+    }
+}
+
 /// Windows with default settings is refused unless the `legacy` proposals are configured.
 //= test IN-2
 //= test IK-30
@@ -122,7 +142,10 @@ fn gateway(profile: &Profile, corp: &Corp) -> Gateway {
     for &word in profile.configured {
         let (ike, esp) = match word {
             "modern" => (suites::modern_ike(), suites::modern_esp()),
-            "legacy" => ([suites::legacy_ike(), suites::legacy_aead_ike()].concat(), suites::legacy_esp()),
+            "legacy" => (
+                [suites::legacy_ike(), suites::android_11_ike(ipsec::policy::Dialect::LATEST)].concat(),
+                suites::legacy_esp(),
+            ),
             suite => {
                 (notation::known_ike(&notation::proposals(ProtocolId::IKE, &[suite])), suites::modern_esp())
             }
