@@ -393,7 +393,7 @@ pub struct Change {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Step {
-    #[prost(oneof = "step::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 30, 31, 32, 65, 66")]
+    #[prost(oneof = "step::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 30, 31, 32, 65, 66, 67")]
     pub kind: ::core::option::Option<step::Kind>,
 }
 /// Nested message and enum types in `Step`.
@@ -448,6 +448,8 @@ pub mod step {
         LimitAuth(super::AuthLifetime),
         #[prost(message, tag = "66")]
         RecordCoa(super::Coa),
+        #[prost(uint32, tag = "67")]
+        RequireLogins(u32),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

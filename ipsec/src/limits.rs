@@ -55,6 +55,8 @@ pub mod login {
     pub const REPORT_INTERVAL_MS: u64 = 10_000;
     /// Replaced and closing IKE SAs of an identity whose logins are limited, beyond that limit. A login removes the excess.
     pub const ENDED_PER_IDENTITY: usize = 16;
+    /// The IKE SAs of an identity that a login compares, besides those that it must close.
+    pub const COMPARED_MAX: usize = 128;
 }
 
 /// Live Child SAs under one IKE SA.
@@ -226,12 +228,12 @@ pub const START_WAIT_SILENT_MS_MAX: u64 = 4_000;
 pub const UNRESPONSIVE_TRIES: u32 = 3;
 pub const UNRESPONSIVE_WAIT_MS: u64 = 2_000;
 
-/// A login that finds the pool full has its user's other IKE SAs checked.
-pub mod reclaim {
-    /// The IKE SAs that one login has checked.
-    pub const CHECKS_MAX: usize = 16;
-    /// A peer that was heard this recently is not checked, which also limits the rate of its checks.
-    pub const SILENCE_MIN_MS: u64 = 2_000;
+/// The liveness check of an IKE SA that a login may have made obsolete.
+pub mod short_check {
+    /// The IKE SAs that one login has checked, unless the configuration bounds their number.
+    pub const PER_LOGIN: usize = 16;
+    /// A peer that is heard within this time is not checked, which also limits the rate of its checks.
+    pub const WAIT_MS: u64 = 500;
     /// The retransmissions of such a check. About 6 s in total: Android retries after 8 s, and then only after 38 s.
     pub const TRIES: u32 = 2;
 }

@@ -212,7 +212,10 @@ impl Client {
     fn address_request(&self) -> Option<Config> {
         let mut attributes = Vec::new();
         if self.config.ask_ip4 {
-            attributes.extend([ConfigAttribute::Ip4Address(None), ConfigAttribute::Ip4Dns(None)]);
+            attributes.extend([
+                ConfigAttribute::Ip4Address(self.config.dialect.wanted_address),
+                ConfigAttribute::Ip4Dns(None),
+            ]);
         }
         if self.config.ask_ip6 {
             attributes.extend([ConfigAttribute::Ip6Address(None), ConfigAttribute::Ip6Dns(None)]);

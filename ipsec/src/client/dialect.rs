@@ -31,6 +31,8 @@ pub struct Dialect {
     pub fails_on_rekey_ke: bool,
     /// Accepts a request with any message ID above the last one.
     pub skips_message_ids: bool,
+    /// The inner IPv4 address to request, as a client does that has had one.
+    pub wanted_address: Option<std::net::Ipv4Addr>,
 }
 
 /// One position in a request.

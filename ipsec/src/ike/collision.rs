@@ -14,7 +14,6 @@ use std::collections::BTreeMap;
 use crate::record::{IkeRecord, Phase, Step};
 use crate::types::Spi;
 
-use super::informational::colliding_ike_sa;
 use super::{Action, Context, Endpoint};
 
 /// The undecided collisions of one segment, by the IKE SA that is being rekeyed.
@@ -41,7 +40,8 @@ impl Collisions {
 impl Endpoint {
     /// Follows the record of `old`, which is `None` once it is removed.
     pub(super) fn track_collision(&mut self, old: Spi, record: Option<&IkeRecord>) {
-        let undecided = record.filter(|record| record.phase == Phase::Established).and_then(colliding_ike_sa);
+        let undecided =
+            record.filter(|record| record.phase == Phase::Established).and_then(IkeRecord::colliding_ike_sa);
         if self.collisions.0.get(&old).map(|known| known.theirs) == undecided {
             return;
         }

@@ -23,12 +23,18 @@ pub trait View {
     /// Returns the IKE SAs of this connection and peer identity, in all segments and phases. It includes every
     /// identity that `is_same`; `Context::sas_of_peer` keeps those with the same credential.
     fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>>;
-    /// Like `of_peer`, for the IKE SAs whose IKE messages or ESP packets go to `endpoint`.
-    fn of_peer_at(&self, connection: &str, peer: &Identity, endpoint: SocketAddr) -> Vec<Arc<IkeRecord>> {
-        let mut sas = self.of_peer(connection, peer);
-        sas.retain(|sa| sa.has_peer_at(endpoint));
-        sas
-    }
+    /// Like `of_peer` for the connection and peer of `record`, but returns at most `max`, and only those whose IKE messages or
+    /// ESP packets go to `endpoint`, if that is given. They follow the SPI of `record`, so each login gets others.
+    fn some_of_peer(
+        &self,
+        record: &IkeRecord,
+        endpoint: Option<SocketAddr>,
+        max: usize,
+    ) -> Vec<Arc<IkeRecord>>;
+    /// Returns the number of records that `is_login`, with the connection and the exact peer identity of `record`.
+    fn logins(&self, record: &IkeRecord) -> u32;
+    /// Returns true if all members can apply `Step::RequireLogins`, which needs cluster version 6.
+    fn can_require_logins(&self) -> bool;
     /// Returns the IKE SAs of this connection with any peer, in all segments and phases.
     fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>>;
     /// Returns true if a live or recently deleted IKE SA has this SPI. Late messages must not reach a different SA.

@@ -120,7 +120,7 @@ fn handle_ike_delete(record: &IkeRecord, ctx: &Context<'_>) -> RequestOutcome {
     let why = match record.phase {
         Phase::Closing { why } => why,
         Phase::Replaced { .. } => CloseReason::Rekeyed,
-        Phase::Connecting | Phase::Established => match colliding_ike_sa(record) {
+        Phase::Connecting | Phase::Established => match record.colliding_ike_sa() {
             Some(new_spi) if let Some(spis) = new_sa_spis(new_spi, ctx) => {
                 outcome.steps.push(Step::Inherit { by: new_spi });
                 outcome.events.push(rekeyed_event(record, spis));
@@ -134,15 +134,6 @@ fn handle_ike_delete(record: &IkeRecord, ctx: &Context<'_>) -> RequestOutcome {
         outcome.events.push(down_event(record, why));
     }
     outcome
-}
-
-/// Returns the IKE SA that the peer's rekey created while ours is outstanding. It may still inherit from `record`.
-pub(super) fn colliding_ike_sa(record: &IkeRecord) -> Option<crate::types::Spi> {
-    match record.outstanding.as_ref().map(|outstanding| &outstanding.purpose) {
-        Some(Purpose::RekeyIke(rekey)) => rekey.collision.as_ref().map(|(_, spi)| *spi),
-        Some(Purpose::FollowUp(ours)) => ours.collision,
-        _ => None,
-    }
 }
 
 /// Handles one SPI of the peer's Delete. If our own Delete for that Child SA is outstanding, the reply omits it (RFC

@@ -22,8 +22,8 @@ use crate::types::{Millis, Spi};
 
 use super::diagnosis::{Cause, Failure};
 use super::idle::IdleTimer;
+use super::obsolete::limit::logins_max;
 use super::quotas::Debt;
-use super::tunnel_limit::limited_identity;
 use super::{Action, Context, DropReason, Endpoint};
 
 /// An identity with more logins than this is shared by many devices, whose work must not add up. That many logins may
@@ -51,9 +51,9 @@ pub(super) struct Successor {
 impl Login {
     /// Returns the use of a login that has just been committed.
     pub fn new(record: &IkeRecord, ctx: &Context<'_>) -> Login {
-        let has_few_logins = |(_, logins_max): &(_, usize)| *logins_max <= INHERITING_LOGINS_MAX;
-        let limited = limited_identity(record, ctx).filter(has_few_logins).zip(ctx.view.quotas());
-        let debt = limited.map(|((identity, _), quotas)| Debt::of(&record.connection, identity, quotas));
+        let has_few_logins = logins_max(record, ctx).is_some_and(|max| max <= INHERITING_LOGINS_MAX);
+        let quotas = ctx.view.quotas().filter(|_| has_few_logins);
+        let debt = quotas.map(|quotas| Debt::of(&record.connection, &record.peer_id, quotas));
         let work = debt.as_ref().map(|debt| debt.outstanding(ctx.now)).unwrap_or_default();
         Login(Arc::new(Mutex::new(Use { commits: Bucket::default(), work, next_report: Millis(0), debt })))
     }

@@ -1,7 +1,6 @@
 //! The parts of IKE_AUTH that concern managed users: their passwords, their state and their fixed inner addresses.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use crypto::mschapv2::PasswordHash;
 
@@ -61,18 +60,4 @@ pub(super) fn fixed_addresses(
             .filter(|&address| ctx.gateway.can_lease(connection, address))
             .collect(),
     )
-}
-
-/// Returns the IKE SAs, other than `older`, that hold one of the `fixed` addresses: another device of the user, or an
-/// SA that is closing. An address has one holder (I9), so a login that takes the address supersedes them.
-pub(super) fn other_holders(
-    fixed: &[IpAddr],
-    older: &[Arc<IkeRecord>],
-    ctx: &Context<'_>,
-) -> Vec<Arc<IkeRecord>> {
-    let mut holders: Vec<Arc<IkeRecord>> =
-        fixed.iter().filter_map(|&address| ctx.view.holder(address)).collect();
-    holders.dedup_by_key(|holder| holder.spi);
-    holders.retain(|holder| older.iter().all(|old| old.spi != holder.spi));
-    holders
 }

@@ -20,7 +20,6 @@ use crate::types::MessageId;
 use crate::wire::sync::replay_delta;
 use crate::wire::{ExchangeType, Header, Message, MessageIdSync, Notify, NotifyType, Payload, Payloads};
 
-use super::informational::colliding_ike_sa;
 use super::rekey_ike::{new_sa_spis, rekeyed_event};
 use super::{Action, Context, DropReason, Endpoint, Event, ExchangeResult, SaCommand};
 
@@ -105,7 +104,7 @@ impl Endpoint {
         let mut events = vec![Event::Exchange { exchange, result: ExchangeResult::Done }];
         // In a rekey collision, our request is abandoned, so the peer's new IKE SA inherits.
         if record.phase == Phase::Established
-            && let Some(new_spi) = colliding_ike_sa(record)
+            && let Some(new_spi) = record.colliding_ike_sa()
             && let Some(spis) = new_sa_spis(new_spi, ctx)
         {
             steps.push(Step::Inherit { by: new_spi });

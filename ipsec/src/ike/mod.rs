@@ -24,7 +24,8 @@
 //! | keys and authentication | `keys`, `authentication`, `managed_users`, `ppk`, `reauth` |
 //! | local state | `sa`, `sa_table`, `timer`, `handover` (half-open SAs for the next owner) |
 //! | locally triggered actions | `timeout`, `dpd`, `expiry`, `keepalive`, `terminate`, `unadmitted`, `certificate_checks` |
-//! | limits on peers | `quotas`, `resend` and `screening` (I13); `login`, `collision`, `child_limit` and `tunnel_limit` (I14) |
+//! | limits on peers | `quotas`, `resend` and `screening` (I13); `login`, `collision` and `child_limit` (I14) |
+//! | several IKE SAs of one peer | `obsolete` |
 //! | peers that change their address | `path_change`, `mobike` |
 //! | moving peers to another node or gateway | `nodes`, `relocation` |
 //! | reporting | `outline`, `event`, `diagnosis` (causes of failed attempts) |
@@ -59,6 +60,7 @@ mod mobike;
 pub(crate) mod nat;
 mod negotiate;
 mod nodes;
+mod obsolete;
 mod outline;
 mod path_change;
 mod port_selectors;
@@ -77,7 +79,6 @@ pub mod screening;
 mod terminate;
 mod timeout;
 mod timer;
-mod tunnel_limit;
 mod unadmitted;
 
 pub use context::{Context, View};
@@ -93,10 +94,10 @@ pub use initiator::packet::TriggerPacket;
 pub use initiator::remainder::unserved_networks;
 pub use negotiate::fits_one_offer;
 pub use nodes::{NodeAddress, NodeState};
+pub use obsolete::limit::SilenceQuery;
 pub use outline::{HandshakeKeys, Outline};
 pub use quotas::Quotas;
 pub use responder::cookie::CookieSecrets;
-pub use tunnel_limit::SilenceQuery;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -116,12 +117,12 @@ use fragments::Fragments;
 use initiator::Starts;
 use keepalive::Keepalives;
 use login::{Login, Successor};
+use obsolete::limit::{Count, logins_max};
 use recovery::Recovery;
 use relocation::Relocation;
 use responder::half_open::{HalfOpenTable, VerifiedAuth};
 use sa::Sa;
 use sa_table::SaTable;
-use tunnel_limit::Count;
 use unadmitted::Unadmitted;
 
 /// Returns the segment of an IKE message from its cleartext header: the top byte of our SPI or, for an initial request,
@@ -492,12 +493,15 @@ impl Endpoint {
     fn load_sa(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) {
         // The record can appear before `committed` reports its IKE_AUTH. That call must not end a later decision.
         let busy = self.half_open.get(record.spi).is_some_and(|half_open| half_open.busy);
+        let count = self.half_open.get(record.spi).map_or(Count::Done, |half_open| {
+            let has_requested_child = half_open.verified.as_ref().is_none_or(|it| it.payloads.sa().is_some());
+            Count::of_new(record, has_requested_child, ctx)
+        });
         // Reuse an existing sealer for these keys: a second IV counter would repeat IVs.
         let half_open = self.half_open.remove(record.spi).map(|half_open| {
-            half_open.permit.refund(tunnel_limit::limited_identity(record, ctx), ctx.now);
+            half_open.permit.refund(logins_max(record, ctx).map(|max| (&record.peer_id, max)), ctx.now);
             (half_open.seal, half_open.open)
         });
-        let count = if half_open.is_some() { Count::of_new(record, ctx) } else { Count::Done };
         let keys = half_open.or_else(|| self.starts.committed(record.spi));
         let is_new_login = keys.is_some();
         let sa = match keys.filter(|_| !ctx.view.is_stale_ike(record.spi)) {

@@ -19,7 +19,7 @@ use super::create_child::exchange_keys;
 use super::diagnosis::child::Requested;
 use super::diagnosis::{Cause, Failure};
 use super::exchange::{Conclusion, OutgoingRequest, RequestOutcome, ours_survives};
-use super::informational::{colliding_ike_sa, delete_ike};
+use super::informational::delete_ike;
 use super::ke_retry::requested_group;
 use super::{Context, Endpoint, Event, RekeyFailure, SaCommand, keys, negotiate};
 
@@ -37,7 +37,7 @@ impl Endpoint {
         let Some(sa) = self.sas.get(&record.spi).filter(|sa| sa.count.is_done()) else {
             return RequestOutcome::refuse_with(NotifyType::TEMPORARY_FAILURE);
         };
-        let has_collided = colliding_ike_sa(record).is_some_and(|theirs| ctx.view.record(theirs).is_some());
+        let has_collided = record.colliding_ike_sa().is_some_and(|theirs| ctx.view.record(theirs).is_some());
         if has_collided || sa.login.ike_sas() >= limits::login::IKE_SAS_MAX {
             let kind = NotifyType::TEMPORARY_FAILURE;
             let mut outcome = RequestOutcome::refuse_with(kind);

@@ -17,9 +17,10 @@ use super::diagnosis::one_way::OneWay;
 use super::initiator::child::Round;
 use super::ke_retry::KeRetry;
 use super::login::{Login, Successor};
+use super::obsolete::limit::Count;
+use super::obsolete::short_check::ShortCheck;
 use super::path_change::Ends;
 use super::timer::Timers;
-use super::tunnel_limit::Count;
 use super::{Context, SaCommand};
 
 pub(super) struct Sa {
@@ -106,7 +107,7 @@ impl Sa {
             self.timers.last_activity = self.timers.last_activity.max(ctx.now);
         }
         self.last_heard = ctx.now;
-        self.timers.is_reclaimed = false;
+        self.timers.short_check = None;
         self.schedule(record, ctx);
     }
 
@@ -115,6 +116,9 @@ impl Sa {
             self.timers.next(record.phase, ctx.gateway.connection(&record.connection), ctx.view.log_load());
         if self.moved.is_some() {
             self.next = self.next.min(self.login.room_to_move_at());
+        }
+        if let Some(ShortCheck::Waiting(until)) = self.timers.short_check {
+            self.next = self.next.min(until);
         }
         if !self.waiting.is_empty() || self.count.is_due() {
             self.wake();

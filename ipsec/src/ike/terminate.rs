@@ -6,7 +6,6 @@
 
 use crate::record::{ChildPhase, ChildRecord, CloseReason, IkeRecord, Phase, Step};
 
-use super::informational::colliding_ike_sa;
 use super::timer::Timers;
 use super::{Action, Context, Endpoint, Event};
 
@@ -22,7 +21,7 @@ impl Endpoint {
         let Some(why) = sa.timers.end_reason(ctx.now) else { return self.stop_children(record, ctx) };
         sa.busy = true;
         // Also close the IKE SA created by the peer's simultaneous rekey, or the peer would keep it.
-        if let Some(new_sa) = colliding_ike_sa(record).and_then(|new_sa| self.sas.get_mut(&new_sa)) {
+        if let Some(new_sa) = record.colliding_ike_sa().and_then(|new_sa| self.sas.get_mut(&new_sa)) {
             new_sa.timers.close(why);
             new_sa.wake();
         }

@@ -12,6 +12,7 @@ use crate::wire::ExchangeType;
 
 use super::exchange::{OutgoingRequest, down_event};
 use super::informational::{delete_children, delete_ike, liveness_request};
+use super::obsolete::short_check::ShortCheck;
 use super::terminate::closing_steps;
 use super::{
     Action, Cause, Context, Endpoint, Event, ExchangeResult, RekeyFailure, SaCommand, mobike, path_change,
@@ -26,6 +27,7 @@ impl Endpoint {
             }
             return waiting.map(|datagram| self.handle(&datagram, ctx));
         };
+        self.continue_short_check(spi, ctx);
         let action = self
             .retire_loser(&record, ctx)
             .or_else(|| self.limit_tunnels(&record, ctx))
@@ -113,8 +115,8 @@ impl Endpoint {
         timer.tries += 1;
         //= IK-105
         let uses_mobike = record.mobility.is_some() && record.phase == Phase::Established;
-        let tries = if sa.timers.is_reclaimed {
-            limits::reclaim::TRIES
+        let tries = if sa.timers.short_check == Some(ShortCheck::Requested) {
+            limits::short_check::TRIES
         } else if uses_mobike {
             limits::RETRANSMIT_TRIES_MOBIKE
         } else {

@@ -29,6 +29,7 @@ use crate::types::{ChildSpi, MessageId, Millis, Spi};
 
 use super::dpd::CheckDelay;
 use super::idle::IdleTimer;
+use super::obsolete::short_check::ShortCheck;
 use super::rekey_child::outstanding_child_rekey;
 use super::{Context, LogLoad, SaCommand, mobike, reauth};
 
@@ -56,8 +57,7 @@ pub(super) struct Timers {
     pub removal: Option<Millis>,
     /// The IKE SA has lost a rekey collision, and its record does not show that yet.
     pub has_lost: bool,
-    /// Another login of the user needs an address, so the IKE SA is removed early unless its peer is heard.
-    pub is_reclaimed: bool,
+    pub short_check: Option<ShortCheck>,
     /// The time of the next return routability check, if the peer's address needs one.
     pub routability: Option<Millis>,
 }
@@ -187,7 +187,7 @@ impl Timers {
             close: None,
             removal: None,
             has_lost: false,
-            is_reclaimed: false,
+            short_check: None,
             routability: None,
         };
         timers.refresh(record, ctx);

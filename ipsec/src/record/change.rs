@@ -50,6 +50,9 @@ pub enum Step {
         spi: Spi,
         silently: bool,
     },
+    /// Refuses the change if the record's peer has fewer logins, because another change has closed some. The caller checks
+    /// this. From cluster version 6.
+    RequireLogins(u32),
     /// A request from the peer was processed; `octets` is the response.
     Responded {
         message_id: MessageId,
@@ -216,6 +219,7 @@ impl Draft<'_> {
                 self.establish(record.spi, record)
             }
             Step::Supersede { spi, silently } => self.supersede(*spi, *silently),
+            Step::RequireLogins(_) => Ok(()),
             Step::Responded { .. } | Step::Requested(_) | Step::Concluded { .. } => {
                 let record = self.record()?;
                 let mut window = record.window();

@@ -441,6 +441,25 @@ impl IkeRecord {
         self.mobility.map_or(self.path, |mobility| mobility.path)
     }
 
+    /// Returns the IKE SA that the peer's rekey has created while ours is outstanding. It may still inherit from this one.
+    pub fn colliding_ike_sa(&self) -> Option<Spi> {
+        match self.outstanding.as_ref().map(|outstanding| &outstanding.purpose) {
+            Some(Purpose::RekeyIke(rekey)) => rekey.collision.as_ref().map(|(_, spi)| *spi),
+            Some(Purpose::FollowUp(ours)) => ours.collision,
+            _ => None,
+        }
+    }
+
+    /// Returns true if it counts as a login. In a rekey collision, the new IKE SA counts instead.
+    pub fn is_login(&self) -> bool {
+        self.phase == Phase::Established && self.colliding_ike_sa().is_none()
+    }
+
+    /// Returns true if it has neither a Child SA nor an inner address.
+    pub fn is_empty(&self) -> bool {
+        self.children.is_empty() && self.inner_addresses.is_empty()
+    }
+
     /// Returns true if IKE messages or ESP packets go to `endpoint`.
     pub fn has_peer_at(&self, endpoint: SocketAddr) -> bool {
         [self.path.peer, self.ike_path().peer].contains(&endpoint)

@@ -8,7 +8,7 @@ use ipsec::datagram::Datagram;
 use ipsec::ike::Event;
 use ipsec::policy::{Identity, Start, Unique};
 use ipsec::record::{Phase, Side};
-use ipsec::types::Segment;
+use ipsec::types::{Millis, Segment};
 use ipsec::wire::PayloadType;
 
 use crate::children::{add_child, child};
@@ -130,13 +130,15 @@ fn ike_sa_without_children_loses_whatever_its_spi() {
 }
 
 #[test]
-fn initial_contact_for_another_child_checks_the_sa_that_we_just_opened() {
-    for initial_contact in [false, true] {
+fn login_for_another_child_ends_the_sa_that_we_just_opened_only_if_it_is_dead() {
+    for (initial_contact, has_rebooted) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut sites = after_our_call();
         let ours = sites.lyon.only().spi;
         let config = as_paris(&sites, "10.30.0.0/24", initial_contact);
         sites.lyon.connect(config);
-        assert_eq!(sites.lyon.records[&ours].outstanding.is_some(), initial_contact);
+        sites.cut = has_rebooted;
+        sites.pass_in_steps(8_000);
+        assert_eq!(sites.lyon.records.contains_key(&ours), !has_rebooted);
     }
 }
 
@@ -167,6 +169,9 @@ fn for_eight_networks() -> Lab {
 
 /// Opens an IKE SA for one network, later than those of a site that reopens them would come.
 fn open_later(lab: &mut Lab, network: &str, initial_contact: bool) -> Client {
+    // The other IKE SAs carry traffic, and so need no check.
+    let children = Vec::from_iter(lab.records.values().flat_map(|it| &it.children).map(|it| it.spi_in));
+    lab.last_inbound.extend(children.into_iter().map(|child| (child, Millis(lab.now + 100_000))));
     lab.sleep(100_000);
     let (local_id, local_ts) = (Identity::parse("site@example.org"), selectors(&[network]));
     lab.connect(Config { local_id, local_ts, ask_ip4: false, initial_contact, ..client_config("site") })

@@ -4,7 +4,7 @@ use crypto::cipher::{OpenKey, SealKey};
 use ipsec::client::{Client, ClientCommand};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{Cause, DropReason, Event, SaCommand};
-use ipsec::limits::login::{COMMITS, IKE_SAS_MAX};
+use ipsec::limits::login::{COMMITS, COMPARED_MAX, IKE_SAS_MAX};
 use ipsec::limits::{CHOSEN_PREFIXES_MAX, CLOSING_MS, LEFTOVER_MS};
 use ipsec::policy::{Selector, Unique};
 use ipsec::record::{ChildPhase, CloseReason, IkeRecord, Phase, Purpose};
@@ -403,6 +403,50 @@ fn logins_without_a_child_are_replaced_before_an_idle_tunnel() {
     assert_eq!(kept.len(), 3);
     kept.retain(|spi| !lab.records[spi].children.is_empty());
     assert_eq!(kept, [idle]);
+}
+
+#[test]
+fn refused_login_at_the_limit_closes_itself_and_no_tunnel() {
+    let mut lab = lab_with_max_tunnels(1);
+    let working = spi_of(&lab.connect(next_device(&lab)));
+    lab.now += 1_000;
+    let mut config = next_device(&lab);
+    config.remote_ts = vec![Selector::network(net("172.16.0.0/24"))];
+    let (_, request) = lab.complete_init(config);
+    lab.deliver_all(&request);
+    lab.sleep(0);
+    assert_eq!(established(&lab), [working]);
+}
+
+#[test]
+fn delayed_login_at_the_limit_closes_no_newer_tunnel() {
+    let mut lab = lab_with_max_tunnels(1);
+    let (_, delayed) = lab.complete_init(at_port("anna", 4_000));
+    lab.now += 1_000;
+    let newer = spi_of(&lab.connect(next_device(&lab)));
+    lab.deliver_all(&delayed);
+    lab.sleep(0);
+    assert_eq!((established(&lab), causes(&lab)), (vec![newer], vec![Cause::Superseded]));
+}
+
+/// The larger limit exceeds the number of IKE SAs that a login compares.
+#[test]
+fn concurrent_logins_close_exactly_the_excess() {
+    for limit in [10, COMPARED_MAX + 40] {
+        let mut lab = lab_with_max_tunnels(limit);
+        lab.gateway.connections[0].pools.clear();
+        (0..limit - 3).for_each(|_| drop(lab.connect(next_device(&lab))));
+        lab.now += 1_000;
+        let requests: Vec<_> = (0..6).map(|at| lab.complete_init(at_port("anna", 4_000 + at)).1).collect();
+        lab.hold = true;
+        requests.iter().for_each(|request| drop(lab.deliver_all(request)));
+        for _ in 0..10 {
+            let held = std::mem::take(&mut lab.held);
+            held.into_iter().for_each(|decision| drop(lab.commit(decision)));
+            lab.sleep(0);
+        }
+        assert_eq!(established(&lab).len(), limit);
+    }
 }
 
 #[test]

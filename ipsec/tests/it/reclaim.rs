@@ -1,5 +1,7 @@
 //! A device that logs in again without a Delete, on a connection that lets a user have several.
 
+use std::net::IpAddr;
+
 use ipsec::client::{Client, Config};
 use ipsec::policy::Unique;
 use ipsec::record::Phase;
@@ -21,16 +23,54 @@ pub fn at_port(name: &str, port: u16) -> Config {
     config
 }
 
+/// Returns the addresses that the IKE SAs hold.
+fn held(lab: &Lab) -> Vec<IpAddr> {
+    let mut held: Vec<_> = lab.records.values().flat_map(|it| it.inner_addresses.clone()).collect();
+    held.sort();
+    held
+}
+
 #[test]
-fn login_from_the_same_address_and_port_keeps_its_inner_address() {
+fn device_that_logs_in_again_does_not_fill_the_pool() {
     let mut lab = lab();
-    let first = lab.connect(at_port("anna", 5_000)).addresses().to_vec();
     for _ in 0..2 * POOL {
-        lab.sleep(1_000);
-        assert_eq!(lab.connect(at_port("anna", 5_000)).addresses(), first);
+        let mut device = lab.connect(at_port("anna", 5_000));
+        (0..70).for_each(|_| lab.pass(&mut device, 100));
+        assert_eq!(held(&lab), device.addresses());
     }
-    assert_ne!(lab.connect(at_port("anna", 5_001)).addresses(), first, "another device");
-    assert_ne!(lab.connect(at_port("bert", 5_000)).addresses(), first, "another user");
+}
+
+#[test]
+fn only_a_request_for_its_address_over_the_same_path_closes_a_tunnel_at_once() {
+    let other_service_address = "192.0.2.2".parse().unwrap();
+    for (what, is_requested, port, dialled, is_closed) in [
+        ("the same device", true, 5_000, None, true),
+        ("a second connection of its host", false, 5_000, None, false),
+        ("another device", true, 5_001, None, false),
+        ("a NAT that reuses the port", true, 5_000, Some(other_service_address), false),
+    ] {
+        let mut lab = lab();
+        lab.gateway.addresses.push(other_service_address);
+        let first = lab.connect(at_port("anna", 5_000)).addresses()[0];
+        lab.sleep(1_000);
+        let mut config = at_port("anna", port);
+        config.dialect.wanted_address = is_requested.then(|| first.to_string().parse().unwrap());
+        if let Some(address) = dialled {
+            config.gateway.set_ip(address);
+            config.gateway_nat_t.set_ip(address);
+        }
+        let second = lab.connect(config).addresses()[0];
+        assert_eq!((second == first, held(&lab).len()), (is_closed, 2 - usize::from(is_closed)), "{what}");
+    }
+}
+
+#[test]
+fn second_connection_of_a_host_and_a_sleeping_phone_stay() {
+    let mut lab = lab();
+    let (_phone, mut first) = (lab.connect(at_port("anna", 5_001)), lab.connect(at_port("anna", 5_000)));
+    let _second = lab.connect(at_port("anna", 5_000));
+    (0..600).for_each(|_| lab.pass(&mut first, 100));
+    assert_eq!((held(&lab).len(), lab.downs()), (3, Vec::new()));
 }
 
 #[test]
@@ -46,10 +86,9 @@ fn full_pool_reclaims_only_the_silent_sas_of_that_user() {
     assert!(refused.addresses().is_empty());
     (0..70).for_each(|_| lab.pass(&mut alive, 100));
 
-    let mut held: Vec<_> = lab.records.values().flat_map(|it| it.inner_addresses.clone()).collect();
-    held.sort();
-    assert_eq!(held, [alive.addresses()[0], of_bert]);
+    assert_eq!(held(&lab), [alive.addresses()[0], of_bert]);
     assert_eq!(lab.connect(at_port("anna", 6_000)).addresses().len(), 1);
+    (0..70).for_each(|_| lab.pass(&mut alive, 100));
     let established = lab.records.values().filter(|it| it.phase == Phase::Established);
-    assert_eq!(established.count(), 3, "the refused login is replaced");
+    assert_eq!(established.count(), 3, "the refused login is removed");
 }

@@ -44,6 +44,7 @@ mod golden;
 mod index;
 mod learned;
 pub mod limits;
+mod login_counts;
 mod members;
 mod outcome;
 mod peer_text;
@@ -399,6 +400,11 @@ impl State {
     /// Returns whether every member accepts leases of variable length, and confirms a leader's silence.
     pub fn has_adaptive_timing(&self) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| cluster.version >= version::ADAPTIVE_TIMING_FROM)
+    }
+
+    /// Returns whether every member can apply `Step::RequireLogins`.
+    pub fn can_require_logins(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.version >= version::REQUIRED_LOGINS_FROM)
     }
 
     pub fn members(&self) -> &Members {

@@ -24,6 +24,7 @@ use ipsec::types::{ChildSpi, EspSeq, Millis, Revision, Segment, Spi};
 use super::certificates::{IssuedCertificate, presented};
 use super::index::Index;
 use super::limits::LEASES_PER_SA_MAX;
+use super::login_counts::LoginCounts;
 use super::members::ensure;
 use super::pools::Leases;
 use super::stored::Records;
@@ -54,6 +55,7 @@ pub struct Sas {
     /// Derived from `records`, so that metrics need not walk them. Not part of a snapshot.
     counts: OrdMap<Segment, SaCount>,
     pub(super) connections: ConnectionCounts,
+    logins: LoginCounts,
     newest_child: Millis,
 }
 
@@ -107,13 +109,34 @@ impl Sas {
         candidates.filter(move |record| record.peer_id.is_same(peer))
     }
 
-    /// Like `of_peer`, for the records whose IKE messages or ESP packets go to `endpoint`. Visits no others.
-    pub fn of_peer_at(&self, peer: &Identity, endpoint: SocketAddr) -> impl Iterator<Item = &Arc<IkeRecord>> {
-        let key = (peer.canonical(), endpoint);
-        let candidates: BTreeSet<Spi> =
-            self.by_endpoint.iter().flat_map(|index| index.candidates(&key, ALL_SPIS)).collect();
-        let candidates = candidates.into_iter().filter_map(|spi| self.get(spi));
-        candidates.filter(move |record| record.peer_id.is_same(peer) && record.has_peer_at(endpoint))
+    /// Like `of_peer`, in SPI order from `first` around to it, and only those whose IKE messages or ESP packets go to
+    /// `endpoint`, if that is given. Visits no others, and none before it is needed.
+    pub fn of_peer_from<'a>(
+        &'a self,
+        peer: &'a Identity,
+        endpoint: Option<SocketAddr>,
+        first: Spi,
+    ) -> impl Iterator<Item = &'a Arc<IkeRecord>> {
+        let canonical = peer.canonical();
+        let mut parts: Vec<Box<dyn Iterator<Item = Spi>>> = Vec::new();
+        for spis in [first..=Spi(u64::MAX), Spi(0)..=Spi(first.0.saturating_sub(1))] {
+            match endpoint.map(|endpoint| (canonical.clone(), endpoint)) {
+                None => parts.push(Box::new(self.by_peer.candidates(&canonical, spis))),
+                Some(key) => self
+                    .by_endpoint
+                    .iter()
+                    .for_each(|it| parts.push(Box::new(it.candidates(&key, spis.clone())))),
+            }
+        }
+        let matches = move |it: &&Arc<IkeRecord>| {
+            it.peer_id.is_same(peer) && endpoint.is_none_or(|at| it.has_peer_at(at))
+        };
+        parts.into_iter().flatten().filter_map(|spi| self.get(spi)).filter(matches)
+    }
+
+    /// Returns the number of logins with the connection and the exact peer identity of `record`.
+    pub fn logins(&self, record: &IkeRecord) -> u32 {
+        self.logins.of(record)
     }
 
     pub fn of_connection(&self, name: &str) -> impl Iterator<Item = &Arc<IkeRecord>> {
@@ -294,6 +317,9 @@ impl Sas {
                 record.children.iter().try_for_each(|child| self.check_new_child(child))
             }
             Step::AddChild(child) => self.check_new_child(child),
+            Step::RequireLogins(count) if self.get(change.spi).is_none_or(|it| self.logins(it) < *count) => {
+                Err(Refusal::Stale)
+            }
             Step::Inherit { by } if by.segment() != change.guard.segment => Err(Refusal::SpiTaken),
             _ => Ok(()),
         }
@@ -404,6 +430,7 @@ impl Sas {
         self.by_certificate.update(spi, old.and_then(presented), new.and_then(presented));
         self.update_issuers(path_links(old), path_links(new));
         self.connections.update(spi.segment(), old, new);
+        self.logins.update(old, new);
         self.by_session.update(spi, old.and_then(session_id), new.and_then(session_id));
         self.by_session_user.update(spi, old.and_then(session_user), new.and_then(session_user));
         match (old.is_some_and(is_requesting), new.is_some_and(is_requesting)) {
@@ -461,6 +488,7 @@ impl Sas {
     pub(super) fn check(&self, leases: &Leases) -> Result<(), &'static str> {
         let mut children = 0;
         let mut held = 0;
+        let mut logins = LoginCounts::default();
         for (spi, stored) in self.records.iter() {
             let record = stored.get();
             ensure(record.spi == spi && !spi.is_zero(), "a record stored under the wrong SPI")?;
@@ -487,6 +515,7 @@ impl Sas {
             for &address in &record.inner_addresses {
                 ensure(leases.holder(address) == Some(spi), "an inner address without a lease")?;
             }
+            logins.update(None, Some(record));
             children += record.children.len();
             held += record.inner_addresses.len();
         }
@@ -497,6 +526,7 @@ impl Sas {
         let counted = self.count(self.counts.keys().copied());
         let actual = SaCount { ike: self.records.len() as u64, children: children as u64 };
         ensure(counted == actual, "SA counts that differ from the records")?;
+        ensure(logins == self.logins, "login counts that differ from the records")?;
         ensure(leases.held_len() == held, "a lease without a holder")
     }
 }

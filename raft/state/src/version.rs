@@ -30,6 +30,9 @@ pub const LATEST_VERSION: u32 = 6;
 /// The first cluster version in which leases and Raft's timeouts adapt to the machines.
 pub(super) const ADAPTIVE_TIMING_FROM: u32 = 5;
 
+/// The first cluster version with `Step::RequireLogins`.
+pub(super) const REQUIRED_LOGINS_FROM: u32 = 6;
+
 /// Whether this build supports the unreleased next cluster version: see [`supported_version`].
 pub const NEXT_VERSION_COMPILED_IN: bool = cfg!(feature = "next-version");
 

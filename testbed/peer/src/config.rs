@@ -12,6 +12,8 @@ use crate::random::Random;
 pub const GATEWAY: IpAddr = ip(192, 0, 2, 1);
 pub const GATEWAY_NAT_T: SocketAddr = SocketAddr::new(GATEWAY, 4_500);
 pub const BYSTANDER: IpAddr = ip(203, 0, 113, 1);
+/// The public address of all honest neighbours.
+pub const NEIGHBOURS: IpAddr = ip(203, 0, 113, 2);
 /// The responder of the connection that the gateway initiates.
 pub const DIALLED: IpAddr = ip(198, 51, 100, 200);
 /// A host without credentials that receives at its address.
@@ -22,6 +24,7 @@ pub const SERVER: IpAddr = ip(10, 10, 0, 7);
 pub const LOCAL_TS: [&str; 2] = ["10.10.0.0/16", "fd00:10::/32"];
 pub const SITES_TS: [&str; 2] = ["172.16.0.0/12", "fd00:16::/32"];
 pub const DIALLED_TS: [&str; 2] = ["10.20.0.0/16", "fd00:20::/32"];
+pub const BRANCH_TS: [&str; 2] = ["10.30.1.0/24", "10.30.2.0/24"];
 
 pub const PSK: &str = "correct horse battery staple";
 
@@ -68,6 +71,10 @@ pub fn gateway(dials: bool, random: &mut Random) -> Gateway {
         addresses = "10.99.0.0/28"
         [pools.devices]
         addresses = ["10.98.0.0/24", "fd00:98::/120"]
+        [pools.home]
+        addresses = "10.97.0.0/24"
+        [pools.kiosk]
+        addresses = "10.96.0.1-10.96.0.2"
         [secrets.all]
         ids = ["*"]
         psk = "{PSK}"
@@ -116,6 +123,24 @@ pub fn gateway(dials: bool, random: &mut Random) -> Gateway {
             [connections.{name}.children.net]
             esp = "aes128gcm16"
             rekey = "{child_rekey}s"
+            {child}
+            "#
+        );
+    }
+    for (name, keys, child) in [
+        ("home", format!("pool = 'home'\nunique = 'never'\nmax_tunnels = {MAX_TUNNELS}"), String::new()),
+        ("kiosk", format!("pool = 'kiosk'\nunique = 'never'\nmax_tunnels = {MAX_TUNNELS}"), String::new()),
+        ("branch", String::new(), format!("remote_ts = {BRANCH_TS:?}")),
+    ] {
+        toml += &format!(
+            r#"
+            [connections.{name}]
+            local = {{ id = "gateway.test", auth = "psk" }}
+            remote = {{ id = "{name}.test", auth = "psk" }}
+            dpd = "0s"
+            {keys}
+            [connections.{name}.children.net]
+            {local_ts}
             {child}
             "#
         );

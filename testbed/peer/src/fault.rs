@@ -16,6 +16,10 @@ pub enum Fault {
     LostPackets,
     /// The administrator terminates the bystander
     TerminatedBystander,
+    /// The engines close a user's other tunnels at each login
+    AlwaysReplace,
+    /// The engines get no notices, and so check no older tunnel
+    LostNotices,
 }
 
 static PLANTED: OnceLock<Fault> = OnceLock::new();

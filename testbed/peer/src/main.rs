@@ -15,6 +15,7 @@ mod checker;
 mod config;
 mod fault;
 mod gateway;
+mod neighbours;
 mod packet;
 mod peer;
 mod random;

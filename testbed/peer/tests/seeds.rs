@@ -29,6 +29,9 @@ fn checkers_find_planted_faults() {
         ("roaming", "I15: a peer stays within `remote.address`"),
         ("lost-packets", "the bystander is served"),
         ("terminated-bystander", "the bystander keeps its tunnel"),
+        ("always-replace", "a tunnel whose peer answers stays"),
+        ("lost-notices", "a dead tunnel does not block its successor"),
+        ("lost-notices", "a login ends the dead tunnels of its device"),
     ] {
         // Not every seed has the moves or the configuration that a fault needs.
         let is_found = (5..25).any(|seed| {

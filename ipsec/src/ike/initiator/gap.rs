@@ -123,7 +123,7 @@ pub(super) fn serves(sa: &ChildRecord, (ours, theirs): &Pair) -> bool {
     overlaps(ours, &sa.local_ts) && overlaps(theirs, &sa.remote_ts)
 }
 
-pub(super) fn overlaps(selector: &Selector, others: &[Selector]) -> bool {
+pub(in crate::ike) fn overlaps(selector: &Selector, others: &[Selector]) -> bool {
     others.iter().any(|other| selector.intersect(other).is_some())
 }
 

@@ -14,12 +14,10 @@
 //! That owner also repairs the connection, whichever side has opened its IKE SA. `reconcile` schedules the requests for
 //! missing Child SAs (`gap`), and `unresponsive` has a silent IKE SA replaced. Both reach the SA's segment by `notice`.
 //!
-//! Both sides may initiate at the same time; see `duplicates` and `coexistence`. `packet` handles traffic without a Child SA.
+//! Both sides may initiate at the same time; see `obsolete`. `packet` handles traffic without a Child SA.
 
 pub(super) mod auth;
 pub(super) mod child;
-pub(super) mod coexistence;
-pub(super) mod duplicates;
 pub(super) mod gap;
 pub(super) mod init;
 pub(super) mod intermediate;
@@ -47,9 +45,9 @@ use super::create_child::remote_ts_to_request;
 use super::diagnosis::{Cause, Failure, Reason};
 use super::initiator::init::Init;
 use super::initiator::intermediate::Intermediate;
+use super::obsolete::simultaneous::Duplicates;
 use super::{Action, Context, Endpoint, Event, ExchangeResult, reauth};
 
-use duplicates::Duplicates;
 use gap::Gap;
 use notice::{Notice, NoticeKind};
 use packet::TriggerPacket;
@@ -400,7 +398,8 @@ impl Starts {
     }
 
     pub fn next(&self) -> Option<Millis> {
-        self.connections.values().map(|start| start.at).min()
+        let notices_at = (!self.notices.is_empty()).then_some(Millis(0));
+        self.connections.values().map(|start| start.at).chain(notices_at).min()
     }
 
     /// Records a request that has just been sent.

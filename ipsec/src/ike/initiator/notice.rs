@@ -30,7 +30,7 @@ pub enum NoticeKind {
     RequestChildren { names: Vec<String>, by_administrator: bool, packet: Option<TriggerPacket> },
     /// Its owner is to send a liveness check.
     Check,
-    /// Its owner is to remove it soon if the peer is silent, because another login of the user needs an address.
+    /// Its owner is to remove it soon if the peer is silent, because another login may have made it obsolete.
     Reclaim,
 }
 
@@ -63,7 +63,7 @@ impl Endpoint {
                     sa.wake();
                 }
             }
-            (NoticeKind::Reclaim, _) => self.reclaim(spi, ctx),
+            (NoticeKind::Reclaim, _) => self.begin_short_check(spi, ctx.now),
             // Ends a long backoff. This node may not have applied the record yet.
             (NoticeKind::Opened, Some(start)) => {
                 start.at = start.at.min(ctx.now.after(START_POLL_INTERVAL_MS))

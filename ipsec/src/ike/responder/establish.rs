@@ -19,7 +19,6 @@ use crate::wire::{Notify, NotifyType, Payloads};
 use super::auth::{exchange_event, seal};
 use super::half_open::{HalfOpen, VerifiedAuth};
 use super::lease::{Leases, lease};
-use super::replaced::Replaced;
 use crate::ike::authentication::PeerAuthenticated;
 use crate::ike::create_child::{AcceptedChild, ChildRequest};
 use crate::ike::diagnosis::child::Requested;
@@ -27,6 +26,7 @@ use crate::ike::diagnosis::{self, Cause, Failure, Reason};
 use crate::ike::follow_up::keyed_child;
 use crate::ike::initiator::notice::NoticeKind;
 use crate::ike::keys::Nonces;
+use crate::ike::obsolete::login::Older;
 use crate::ike::{
     Action, Context, Decision, DropReason, Endpoint, Event, ExchangeResult, managed_users, message_id_sync,
     mobike, reauth,
@@ -34,7 +34,7 @@ use crate::ike::{
 
 /// What admitting a peer has found.
 struct Admission {
-    replaced: Replaced,
+    older: Older,
     /// The fixed inner addresses of a managed user.
     fixed: Vec<IpAddr>,
 }
@@ -53,7 +53,7 @@ impl Endpoint {
 
         let mut record = new_record(half_open, connection, &auth, ctx);
         let admission = admit(&mut record, half_open, connection, &auth, self.guard.epoch, ctx);
-        let Admission { replaced, fixed } = match admission {
+        let Admission { older, fixed } = match admission {
             Ok(admission) => admission,
             Err(reason) => {
                 let answer = Payloads::default().with(Notify::bare(NotifyType::AUTHENTICATION_FAILED));
@@ -65,10 +65,8 @@ impl Endpoint {
 
         let granted = peer.admitted.as_ref().map(|it| &it.granted);
         let address_sources = (payloads.config(), &fixed[..], granted);
-        let leases =
-            lease(connection, &record.peer_id, address_sources, &replaced.releasing_addresses(), ctx);
-        let leased = leases.as_ref().map_or(&[][..], |leases| &leases.addresses);
-        self.reclaim_addresses(connection, &record, (payloads.config(), leased), ctx);
+        let leases = lease(connection, &record.peer_id, address_sources, &older.releasing_addresses(), ctx);
+        let offered = leases.as_ref().map(|leases| leases.addresses.clone()).unwrap_or_default();
         let mut response = auth.auth_payloads.clone();
         let child_event = self.add_first_child(&mut record, connection, &auth, leases, &mut response, ctx)?;
 
@@ -83,8 +81,8 @@ impl Endpoint {
 
         let mut events = vec![exchange_event(header, ExchangeResult::Done), up_event(&record)];
         events.extend(child_event);
-        replaced.to_check.iter().for_each(|ours| self.starts.notify(ours, NoticeKind::Check));
-        let mut steps = replaced.steps(&record, payloads, &fixed, ctx);
+        let (mut steps, checked) = older.conclude(&record, (payloads, &offered));
+        checked.iter().for_each(|old| self.starts.notify(old, NoticeKind::Reclaim));
         steps.push(Step::Establish(Box::new(record)));
         let change = Change { guard: self.guard, spi, revision: Revision::default(), at: ctx.utc, steps };
 
@@ -184,13 +182,13 @@ fn admit(
     if !peer_address::admits(connection, record, record.path.peer.ip()) {
         return Err(Cause::AddressChanged.because("the peer has left remote.address after IKE_SA_INIT"));
     }
-    let replaced = Replaced::by(record, connection, auth, ctx)?;
     add_credentials(record, connection, &auth.peer, epoch, ctx);
     managed_users::check_active(record, ctx)?;
     let fixed = managed_users::fixed_addresses(record, connection, ctx).ok_or(
         Cause::Reconfigured.because("the user was added, removed or given another password during the login"),
     )?;
-    Ok(Admission { replaced, fixed })
+    let older = Older::of(record, connection, (&auth.payloads, &fixed), ctx)?;
+    Ok(Admission { older, fixed })
 }
 
 /// Records what the login rests on, so that the IKE SA can be closed when that is withdrawn.

@@ -69,7 +69,7 @@ pub(super) fn lease(
 }
 
 /// Returns the requested addresses of one family; `None` means any address (RFC 7296, 3.15.1).
-pub(super) fn requested_addresses(request: &Config, v4: bool) -> Vec<Option<IpAddr>> {
+pub(in crate::ike) fn requested_addresses(request: &Config, v4: bool) -> Vec<Option<IpAddr>> {
     let requested = |attribute: &ConfigAttribute| match attribute {
         ConfigAttribute::Ip4Address(requested) if v4 => Some(requested.map(IpAddr::from)),
         ConfigAttribute::Ip6Address(requested) if !v4 => Some(requested.map(|(ip, _)| ip.into())),

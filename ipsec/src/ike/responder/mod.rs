@@ -7,7 +7,5 @@ pub(super) mod establish;
 pub(super) mod half_open;
 pub(super) mod init;
 pub(super) mod intermediate;
-mod lease;
-mod reclaim;
+pub(super) mod lease;
 mod redirect;
-mod replaced;

@@ -131,6 +131,11 @@ fn supersede_removes_silently_or_closes() {
 }
 
 #[test]
+fn golden_required_logins() {
+    samples::assert_golden_change("require-logins.v6.bin", 1, vec![Step::RequireLogins(41)]);
+}
+
+#[test]
 fn changes_and_records_round_trip() {
     let record = samples::record(1);
     let all = vec![

@@ -217,6 +217,7 @@ fn start_client(lab: &mut Lab, profile: &Profile, corp: &Corp) -> (Client, Vec<D
         remote_ts: ["0.0.0.0/0", "::/0"].map(net).map(Selector::network).to_vec(),
         encapsulate: laptop,
         dialect: Dialect {
+            wanted_address: None,
             ike,
             esp,
             init: notation::message(profile.init),

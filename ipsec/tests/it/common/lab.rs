@@ -275,6 +275,11 @@ impl Lab {
         if change.guard != self.guard {
             return Err(Refusal::Deposed);
         }
+        if let [ipsec::record::Step::RequireLogins(count), ..] = change.steps[..]
+            && super::view::logins(&self.records, &self.records[&change.spi]) < count
+        {
+            return Err(Refusal::Stale);
+        }
         let sizes = Sizes { first_block: SMALLEST_BLOCK, children_max: self.cluster.children_max() };
         let writes = change.apply(sizes, &|spi| self.records.get(&spi).cloned())?;
         if change.steps.iter().any(|step| matches!(step, ipsec::record::Step::Requested(_))) {

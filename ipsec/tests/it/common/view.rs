@@ -1,7 +1,7 @@
 //! The engine's view of a `Lab`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crypto::Secret;
@@ -53,6 +53,13 @@ pub(super) struct LabView<'a> {
     pub cluster: &'a Cluster,
 }
 
+pub fn logins(records: &BTreeMap<Spi, Arc<IkeRecord>>, of: &IkeRecord) -> u32 {
+    let counts = |it: &&Arc<IkeRecord>| {
+        it.is_login() && (&it.connection, &it.peer_id) == (&of.connection, &of.peer_id)
+    };
+    records.values().filter(counts).count() as u32
+}
+
 impl View for LabView<'_> {
     fn record(&self, spi: Spi) -> Option<Arc<IkeRecord>> {
         self.records.get(&spi).cloned()
@@ -66,6 +73,24 @@ impl View for LabView<'_> {
     fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>> {
         let same = |record: &&Arc<IkeRecord>| record.connection == connection && record.peer_id.is_same(peer);
         self.records.values().filter(same).cloned().collect()
+    }
+    fn some_of_peer(
+        &self,
+        record: &IkeRecord,
+        endpoint: Option<SocketAddr>,
+        max: usize,
+    ) -> Vec<Arc<IkeRecord>> {
+        let mut sas = self.of_peer(&record.connection, &record.peer_id);
+        sas.retain(|it| endpoint.is_none_or(|endpoint| it.has_peer_at(endpoint)));
+        sas.sort_by_key(|it| it.spi < record.spi);
+        sas.truncate(max);
+        sas
+    }
+    fn logins(&self, record: &IkeRecord) -> u32 {
+        logins(self.records, record)
+    }
+    fn can_require_logins(&self) -> bool {
+        true
     }
     fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>> {
         self.records.values().filter(|record| record.connection == connection).cloned().collect()

@@ -126,9 +126,22 @@ impl View for SegmentView<'_> {
         sas_of(&self.state, connection, Some(peer)).cloned().collect()
     }
 
-    fn of_peer_at(&self, connection: &str, peer: &Identity, endpoint: SocketAddr) -> Vec<Arc<IkeRecord>> {
-        let sas = self.state.sas().of_peer_at(peer, endpoint);
-        sas.filter(|record| record.connection == connection).cloned().collect()
+    fn some_of_peer(
+        &self,
+        record: &IkeRecord,
+        endpoint: Option<SocketAddr>,
+        max: usize,
+    ) -> Vec<Arc<IkeRecord>> {
+        let sas = self.state.sas().of_peer_from(&record.peer_id, endpoint, record.spi);
+        sas.filter(|it| it.connection == record.connection).take(max).cloned().collect()
+    }
+
+    fn logins(&self, record: &IkeRecord) -> u32 {
+        self.state.sas().logins(record)
+    }
+
+    fn can_require_logins(&self) -> bool {
+        self.state.can_require_logins()
     }
 
     fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>> {

@@ -341,7 +341,29 @@ fn peer_is_found_at_both_endpoints_while_it_moves() {
     ] {
         world.apply_ok(world.sa(ALICE, vec![step]));
         for state in [&world.state, &through_snapshot(&world.state)] {
-            assert_eq!([old, new].map(|path| state.sas().of_peer_at(&peer, path.peer).count()), expected);
+            assert_eq!(
+                [old, new].map(|path| state.sas().of_peer_from(&peer, Some(path.peer), Spi(1 << 63)).count()),
+                expected
+            );
         }
+    }
+}
+
+#[test]
+fn only_one_of_two_changes_closes_the_same_excess_of_logins() {
+    let mut world = World::new();
+    let logins = [1, 2, 3, 4].map(|number| spi(SEG, number));
+    logins
+        .iter()
+        .for_each(|&it| drop(world.apply_ok(world.sa(it, vec![establish(record(it, "alice", &[]))]))));
+    world.establish(spi(SEG, 5), child_spi(SEG, 5), "bob", &[]);
+    let close = |world: &World, by: Spi, spi: Spi| {
+        world.sa(by, vec![Step::RequireLogins(4), Step::Supersede { spi, silently: false }])
+    };
+    world.apply_ok(close(&world, logins[3], logins[0]));
+    let second = close(&world, logins[2], logins[1]);
+    assert_eq!(refused(&mut world, second), R::Stale);
+    for state in [&world.state, &through_snapshot(&world.state)] {
+        assert_eq!(state.sas().logins(state.record(logins[0]).unwrap()), 3);
     }
 }

@@ -70,6 +70,9 @@ impl Gateway {
         if Fault::Roaming.is_planted() {
             policy.connections.iter_mut().for_each(|connection| connection.criteria.roams = true);
         }
+        if Fault::AlwaysReplace.is_planted() {
+            policy.connections.iter_mut().for_each(|connection| connection.unique = policy::Unique::Replace);
+        }
         let mut gateway = Gateway {
             now: Millis(1),
             state: Arc::default(),
@@ -200,6 +203,7 @@ impl Gateway {
                 let at = self.now.after(1 + self.random.below(self.commit_ms_max));
                 self.owner.proposals.push_back((at, decision));
             }
+            Action::Notice(_) if Fault::LostNotices.is_planted() => {}
             Action::Notice(notice) => {
                 self.engine(notice.segment(), |engine, ctx| engine.notice(*notice, ctx))
             }

@@ -3,13 +3,13 @@
 //! Some peers open an IKE SA for each child. Such IKE SAs stay beside each other despite `unique = "replace"`, if they
 //! have no leases and no configured pair of networks in common. The configuration therefore bounds their number (I14).
 
-use super::gap::overlaps;
+use crate::ike::initiator::gap::overlaps;
 use crate::policy::{Connection, Selector};
 use crate::record::{ChildPhase, IkeRecord};
 
 /// What a Child SA carries.
 #[derive(Clone, Copy)]
-pub(in crate::ike) struct Networks<'a> {
+pub(super) struct Networks<'a> {
     /// The name of the configured child.
     pub child: &'a str,
     pub local: &'a [Selector],
@@ -53,7 +53,7 @@ fn share_dynamic(ours: &[Selector], theirs: &[Selector], configured: &[Selector]
 }
 
 /// Returns true if `record` may stay beside an IKE SA of the same peer that carries `others`.
-pub(in crate::ike) fn can_coexist<'a>(
+pub(super) fn can_coexist<'a>(
     connection: &Connection,
     record: &IkeRecord,
     mut others: impl Iterator<Item = Networks<'a>>,
@@ -65,7 +65,7 @@ pub(in crate::ike) fn can_coexist<'a>(
 }
 
 /// Returns how many IKE SAs of one peer can coexist on `connection`.
-pub(in crate::ike) fn coexisting_max(connection: &Connection) -> usize {
+pub(super) fn coexisting_max(connection: &Connection) -> usize {
     if !connection.pools.is_empty() {
         return 1;
     }

@@ -13,16 +13,16 @@
 use std::sync::Arc;
 
 use crate::ike::{Context, reauth};
-use crate::limits::{REOPEN_MS, REOPENED_MAX, SIMULTANEOUS_START_MS};
+use crate::limits::REOPEN_MS;
 use crate::policy::{Connection, Unique};
 use crate::record::{IkeRecord, Phase, Side};
 use crate::types::{MessageId, Spi};
 
-use super::coexistence::{Networks, can_coexist};
+use super::networks::{Networks, can_coexist};
 
 /// The last pair of duplicates of one connection.
 #[derive(Default)]
-pub(super) struct Duplicates(Option<Found>);
+pub(in crate::ike) struct Duplicates(Option<Found>);
 
 #[derive(Clone, Copy)]
 struct Found {
@@ -84,30 +84,7 @@ impl Duplicates {
     }
 }
 
-/// Returns true if we initiated this IKE SA so recently that the peer may not have known of it. A new IKE SA does not
-/// replace it. That of a client is only our rekey.
-//= CL-46
-pub(in crate::ike) fn may_be_simultaneous(record: &IkeRecord, ctx: &Context<'_>) -> bool {
-    record.initiator == Side::Us
-        && record.inner_addresses.is_empty()
-        && ctx.utc.since(record.established_at) < SIMULTANEOUS_START_MS
-}
-
-/// Removes the IKE SAs from `older` that stay beside `new`, because the peer would open them again. An inner address has
-/// one holder (I9), so a client's IKE SA never stays.
-pub(in crate::ike) fn spare_reopened(older: &mut Vec<Arc<IkeRecord>>, new: &IkeRecord, ctx: &Context<'_>) {
-    let stays = |old: &IkeRecord| {
-        old.initiator == Side::Peer
-            && old.inner_addresses.is_empty()
-            && !old.children.is_empty()
-            && old.path.peer.ip() == new.path.peer.ip()
-            && is_recent(old, ctx)
-    };
-    if older.len() <= REOPENED_MAX {
-        older.retain(|old| !stays(old));
-    }
-}
-
-fn is_recent(record: &IkeRecord, ctx: &Context<'_>) -> bool {
+/// Returns true if the peer may have opened `record` in reaction to a Delete.
+pub(super) fn is_recent(record: &IkeRecord, ctx: &Context<'_>) -> bool {
     ctx.utc.since(record.established_at) < REOPEN_MS
 }

@@ -1,0 +1,208 @@
+//! Limits the logins of one identity: `max_tunnels`, and the excess that concurrent logins leave with `unique = "replace"`.
+//!
+//! ```text
+//!   login committed ─> too many? ─> Action::QuerySilence ~~~> Endpoint::silence_known ─> Supersede the longest silent
+//! ```
+//!
+//! The count follows the commit, because logins in different segments do not see each other before. Several may then find the
+//! same excess, so each change requires the count from which it was decided. Only the owner of an IKE SA knows when its peer
+//! was last heard, so the caller asks the owners.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::login::has_overtaken;
+use super::networks::coexisting_max;
+use crate::ike::diagnosis::{Cause, Failure};
+use crate::ike::{Action, Context, Endpoint};
+use crate::limits::REOPENED_MAX;
+use crate::limits::login::{COMPARED_MAX, ENDED_PER_IDENTITY};
+use crate::policy::Unique;
+use crate::record::{CloseReason, IkeRecord, Phase, Step};
+use crate::types::Spi;
+
+/// The duplicates that `unique = "replace"` can leave on purpose: those of a site that reopens its IKE SAs, and ours.
+const DUPLICATES_MAX: usize = REOPENED_MAX + 1;
+
+/// The age up to which a new owner counts a login again. It exceeds the longest login, and spares a takeover the others.
+const RECOUNTED_MS: u64 = 10 * 60_000;
+
+/// Asks how long the peers of the IKE SAs `others` have been silent, on behalf of the new IKE SA `spi`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SilenceQuery {
+    pub spi: Spi,
+    pub others: Vec<Spi>,
+}
+
+/// The progress of a new login in enforcing the limit.
+pub(in crate::ike) enum Count {
+    Done,
+    Due,
+    /// Like `Due`, for a login whose Child SA was refused. It closes no tunnel.
+    Refused,
+    Asked,
+    /// The milliseconds of silence of the other IKE SAs, as far as their owners have answered.
+    Known(BTreeMap<Spi, u64>),
+}
+
+impl Count {
+    /// Returns the state of a login that has just been committed. `has_requested_child` is false for RFC 6023.
+    pub fn of_new(record: &IkeRecord, has_requested_child: bool, ctx: &Context<'_>) -> Count {
+        match others_and_excess(record, ctx) {
+            (_, 0) => Count::Done,
+            _ if has_requested_child && record.is_empty() => Count::Refused,
+            _ => Count::Due,
+        }
+    }
+
+    pub fn is_done(&self) -> bool {
+        matches!(self, Count::Done)
+    }
+
+    pub fn is_due(&self) -> bool {
+        !matches!(self, Count::Done | Count::Asked)
+    }
+}
+
+impl Endpoint {
+    /// Counts the identities of a new owner's `records` again, because the previous owner may have committed a login without
+    /// counting it. If the newest login is in a segment that has not moved, an excess stays until the identity's next login.
+    pub(in crate::ike) fn resume_counts(&mut self, records: &[Arc<IkeRecord>], ctx: &Context<'_>) {
+        let recent =
+            records.iter().filter(|it| ctx.utc.since(it.established_at) < RECOUNTED_MS && !it.is_empty());
+        let newest: BTreeMap<_, _> = {
+            let mut sorted: Vec<_> = recent.collect();
+            sorted.sort_by_key(|it| it.established_at);
+            sorted.into_iter().map(|it| ((&it.connection, it.peer_id.canonical()), it)).collect()
+        };
+        for record in newest.into_values() {
+            let (others, excess) = others_and_excess(record, ctx);
+            let is_newest = others.iter().all(|it| it.is_empty() || !has_overtaken(it, record, ctx));
+            // An IKE SA without children may be from a rekey collision that the takeover has left undecided.
+            let has_excess = excess > others.iter().filter(|it| it.is_empty() && it.expected.0 == 0).count();
+            if let Some(sa) = self.sas.get_mut(&record.spi).filter(|_| is_newest && has_excess) {
+                sa.count = Count::Due;
+                sa.wake();
+            }
+        }
+    }
+
+    /// Takes the results of `silence_ms` for a `SilenceQuery`. Those of unreachable owners may be missing.
+    pub fn silence_known(&mut self, spi: Spi, silence_ms: BTreeMap<Spi, u64>) {
+        if let Some(sa) = self.sas.get_mut(&spi) {
+            sa.count = Count::Known(silence_ms);
+            sa.wake();
+        }
+    }
+
+    /// Takes the next step for a new login. It repeats until the state shows no excess, because a change can be refused.
+    pub(in crate::ike) fn limit_tunnels(&mut self, record: &IkeRecord, ctx: &Context<'_>) -> Option<Action> {
+        let sa = self.sas.get_mut(&record.spi).filter(|sa| sa.count.is_due())?;
+        let (mut others, excess) = others_and_excess(record, ctx);
+        match &sa.count {
+            _ if excess == 0 => others.clear(),
+            Count::Refused => others.retain(|it| it.is_empty()),
+            Count::Known(known) => {
+                // Without an answer: the peer was there at its login, and would be gone if it had failed a liveness check.
+                let dpd_ms =
+                    ctx.gateway.connection(&record.connection).map(|it| it.dpd_ms).filter(|ms| *ms > 0);
+                let assumed_ms =
+                    |it: &IkeRecord| ctx.utc.since(it.established_at).min(dpd_ms.unwrap_or(u64::MAX));
+                let silence_ms =
+                    |it: &IkeRecord| known.get(&it.spi).copied().unwrap_or_else(|| assumed_ms(it));
+                // A device whose Child SA is refused keeps trying, so its IKE SAs are less silent than an idle tunnel.
+                let is_tunnel = |it: &IkeRecord| it.phase == Phase::Established && !it.is_empty();
+                others.sort_by_key(|it| {
+                    (
+                        is_tunnel(it),
+                        has_overtaken(it, record, ctx),
+                        Reverse(silence_ms(it)),
+                        it.established_at,
+                    )
+                });
+            }
+            _ => {
+                sa.count = Count::Asked;
+                let others = others.iter().map(|other| other.spi).collect();
+                return Some(Action::QuerySilence(SilenceQuery { spi: record.spi, others }));
+            }
+        }
+        others.truncate(excess);
+        if others.is_empty() {
+            if excess > 0 && matches!(sa.count, Count::Refused) {
+                sa.timers.close(CloseReason::Refused);
+            }
+            sa.count = Count::Done;
+            return None;
+        }
+        let reason =
+            Cause::TunnelLimit.because("replaced by a newer login, because the identity has too many");
+        let required = ctx.view.can_require_logins().then(|| Step::RequireLogins(ctx.view.logins(record)));
+        let closing = others.iter().map(|old| Step::Supersede { spi: old.spi, silently: false });
+        let steps = required.into_iter().chain(closing).collect();
+        let replaced = others.iter().filter(|old| old.phase == Phase::Established);
+        let events = replaced.map(|old| Failure::from(reason).of_sa(old).abandoned(old.path.peer)).collect();
+        sa.busy = true;
+        Some(self.commit(record, steps, Vec::new(), events, ctx))
+    }
+}
+
+/// Returns the most logins that the identity of `record` may have, if they are limited.
+pub(in crate::ike) fn logins_max(record: &IkeRecord, ctx: &Context<'_>) -> Option<usize> {
+    let connection = ctx.gateway.connection(&record.connection)?;
+    let configured = (connection.max_tunnels > 0).then_some(connection.max_tunnels);
+    let implied = (connection.unique == Unique::Replace).then(|| coexisting_max(connection) + DUPLICATES_MAX);
+    configured.into_iter().chain(implied).min().filter(|_| !connection.is_unverified(&record.peer_id))
+}
+
+/// Returns true if the login `new` could make room only by closing a newer tunnel.
+pub(super) fn is_overtaken(new: &IkeRecord, ctx: &Context<'_>) -> bool {
+    let (others, excess) = others_and_excess(new, ctx);
+    excess > 0
+        && others
+            .iter()
+            .all(|it| it.phase == Phase::Established && !it.is_empty() && has_overtaken(it, new, ctx))
+}
+
+/// Returns the steps that clean up those of `sas` that have ended but are not removed yet, if the logins of `new` are limited.
+/// They would accumulate with repeated logins. Also returns those whose addresses this frees.
+pub(super) fn clean_up(
+    new: &IkeRecord,
+    sas: &[Arc<IkeRecord>],
+    ctx: &Context<'_>,
+) -> (Vec<Step>, Vec<Arc<IkeRecord>>) {
+    let Some(limit) = logins_max(new, ctx) else { return Default::default() };
+    let has_ended = |it: &&Arc<IkeRecord>| matches!(it.phase, Phase::Closing { .. } | Phase::Replaced { .. });
+    let mut ended: Vec<_> = sas.iter().filter(has_ended).cloned().collect();
+    ended.sort_by_key(|it| Reverse(it.established_at));
+    let step = |(position, old): (usize, &Arc<IkeRecord>)| {
+        let silently = position >= limit + ENDED_PER_IDENTITY;
+        (silently || !old.inner_addresses.is_empty()).then_some(Step::Supersede { spi: old.spi, silently })
+    };
+    let steps = ended.iter().enumerate().filter_map(step).collect();
+    ended.retain(|it| !it.inner_addresses.is_empty());
+    (steps, ended)
+}
+
+/// Returns other logins of the identity of `record`, and how many must end. Of very many, it returns enough to choose from.
+fn others_and_excess(record: &IkeRecord, ctx: &Context<'_>) -> (Vec<Arc<IkeRecord>>, usize) {
+    let limit = logins_max(record, ctx).filter(|_| record.phase == Phase::Established);
+    let Some(limit) = limit else { return Default::default() };
+    let counted = ctx.view.logins(record) as usize + usize::from(ctx.view.record(record.spi).is_none());
+    let wanted = COMPARED_MAX + counted.saturating_sub(limit);
+    let mut others = ctx.view.some_of_peer(record, None, wanted);
+    // The state counts each spelling by itself.
+    let is_sample = others.len() == wanted && others.iter().all(|it| it.peer_id == record.peer_id);
+    if others.len() == wanted && !is_sample {
+        others = ctx.view.of_peer(&record.connection, &record.peer_id);
+    }
+    // During a rekey collision, one login has two established IKE SAs.
+    let provisional: BTreeSet<Spi> = others.iter().filter_map(|other| other.colliding_ike_sa()).collect();
+    // An IKE SA that began to close while the new login was being committed has kept its addresses.
+    let counts = |it: &IkeRecord| it.phase == Phase::Established || !it.inner_addresses.is_empty();
+    others.retain(|it| counts(it) && it.spi != record.spi && !provisional.contains(&it.spi));
+    others.retain(|it| ctx.is_of_peer(it, &record.peer_id));
+    let logins = if is_sample { counted } else { others.len() + 1 };
+    (others, logins.saturating_sub(limit))
+}

@@ -1,0 +1,66 @@
+//! Decides which of a peer's older IKE SAs end (RFC 7296, 2.4, 2.8.3).
+//!
+//! ```text
+//!   login ── facts ─> verdict ─┬─ close ─> in the login's own change
+//!     │                        └─ check ─> short_check, at the owner of the older IKE SA
+//!     └─ committed ─> limit: too many logins?        simultaneous: both sides have initiated?
+//! ```
+//!
+//! Addresses, ports and selectors do not prove that two IKE SAs are of one device. Without a configured reason, an IKE SA
+//! therefore ends only if its peer asks for its inner address, or does not answer. `networks` compares the children of a site.
+
+pub(super) mod limit;
+pub(super) mod login;
+mod networks;
+pub(super) mod short_check;
+pub(super) mod simultaneous;
+#[cfg(test)]
+mod tests;
+
+use crate::policy::Unique;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    /// The ordinary liveness checks apply, which a sleeping phone survives.
+    Keep,
+    /// It ends within seconds unless its peer is heard.
+    Check,
+    Close,
+}
+
+/// What a login knows of itself and of one older IKE SA.
+#[derive(Clone, Copy, Debug, Default)]
+struct Facts {
+    initial_contact: bool,
+    /// The connection has no pool.
+    is_site: bool,
+    /// The older one carries only other networks than the login requests.
+    has_other_networks: bool,
+    /// We have just initiated it, so the peer may not have known of it.
+    is_simultaneous: bool,
+    /// The peer would open it again after a Delete.
+    is_reopened: bool,
+    /// Both addresses and both ports are equal.
+    is_on_same_path: bool,
+    /// The login takes its inner address: a fixed one, or one that it has requested over the same path.
+    loses_address: bool,
+    /// It has an inner address, and the login has got none of that family.
+    blocks_login: bool,
+}
+
+fn verdict(unique: Unique, facts: Facts) -> Verdict {
+    let is_replaced = match unique {
+        Unique::Replace => facts.initial_contact || !(facts.has_other_networks || facts.is_reopened),
+        Unique::Keep => facts.initial_contact,
+        Unique::Never => false,
+    };
+    // The site may have rebooted, and need not say so.
+    let is_sibling = facts.is_site && unique == Unique::Replace;
+    if facts.loses_address || is_replaced && !facts.is_simultaneous {
+        Verdict::Close
+    } else if is_replaced || is_sibling || facts.is_on_same_path || facts.blocks_login {
+        Verdict::Check
+    } else {
+        Verdict::Keep
+    }
+}

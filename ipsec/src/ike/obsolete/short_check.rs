@@ -1,0 +1,47 @@
+//! Removes an IKE SA within seconds unless its peer is heard. An ordinary liveness check takes minutes to fail.
+
+use crate::ike::{Context, Endpoint, SaCommand};
+use crate::limits::RETRANSMIT_FIRST_MS;
+use crate::limits::short_check::WAIT_MS;
+use crate::types::{Millis, Spi};
+
+/// Any authentic message of the peer ends the check.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::ike) enum ShortCheck {
+    /// Until then, a packet of the peer does too.
+    Waiting(Millis),
+    Requested,
+}
+
+impl Endpoint {
+    pub(in crate::ike) fn begin_short_check(&mut self, spi: Spi, now: Millis) {
+        if let Some(sa) = self.sas.get_mut(&spi).filter(|sa| !sa.stale) {
+            sa.timers.short_check.get_or_insert(ShortCheck::Waiting(now.after(WAIT_MS)));
+            sa.wake();
+        }
+    }
+
+    /// Queues the request once the wait is over.
+    pub(in crate::ike) fn continue_short_check(&mut self, spi: Spi, ctx: &Context<'_>) {
+        let is_due = |check| matches!(check, ShortCheck::Waiting(until) if until <= ctx.now);
+        if !self.sas.get(&spi).is_some_and(|sa| sa.timers.short_check.is_some_and(is_due)) {
+            return;
+        }
+        let is_silent = self.silence_ms(spi, ctx).is_some_and(|ms| ms >= WAIT_MS);
+        let Some(timers) = self.sas.get_mut(&spi).map(|sa| &mut sa.timers) else { return };
+        timers.short_check = is_silent.then_some(ShortCheck::Requested);
+        match &mut timers.retransmit {
+            _ if !is_silent => {}
+            // The outstanding request serves as the check.
+            Some(timer) => (timer.at, timer.wait_ms, timer.tries) = (ctx.now, RETRANSMIT_FIRST_MS, 0),
+            None => timers.enqueue(SaCommand::CheckLiveness(spi)),
+        }
+    }
+
+    /// Returns the milliseconds since the peer of this IKE SA has sent an authentic message or packet.
+    pub fn silence_ms(&self, spi: Spi, ctx: &Context<'_>) -> Option<u64> {
+        let (sa, record) = self.sas.get(&spi).zip(ctx.view.record(spi))?;
+        let packets = record.children.iter().filter_map(|child| ctx.view.last_inbound(child.spi_in));
+        Some(ctx.now.since(packets.fold(sa.last_heard, Ord::max)))
+    }
+}
