@@ -41,16 +41,12 @@ pub(super) fn ike(
     if connections.iter().any(|it| it.is_served_at(local)) {
         connections.retain(|it| it.is_served_at(local));
     }
-    let avoids_aead = needs_separate_integrity(connections.iter().copied(), &offer, offered);
-    match gateway.matching {
+    let usual = match gateway.matching {
         // The connection that fits the address best must not be excluded by the suite of another.
-        Matching::Best => {
-            connections.iter().find_map(|it| best(|| it.ike.iter(), &offer, (offered, avoids_aead)))
-        }
-        _ => {
-            best(|| connections.iter().flat_map(|connection| &connection.ike), &offer, (offered, avoids_aead))
-        }
-    }
+        Matching::Best => connections.iter().find_map(|it| best(|| it.ike.iter(), &offer, offered)),
+        _ => best(|| connections.iter().flat_map(|connection| &connection.ike), &offer, offered),
+    }?;
+    Some(for_android(&usual.0, &connections, &offer).unwrap_or(usual))
 }
 
 /// Like `ike`, for one connection: used for rekeys and to check the response to our offer.
@@ -60,24 +56,35 @@ pub(super) fn ike_for_connection(
     offered: Option<Group>,
 ) -> Option<(IkeProposal, Proposal)> {
     let offer: Vec<&Proposal> = offer.proposals.iter().collect();
-    let avoids_aead = needs_separate_integrity([connection].into_iter(), &offer, offered);
-    best(|| connection.ike.iter(), &offer, (offered, avoids_aead))
+    let usual = best(|| connection.ike.iter(), &offer, offered)?;
+    Some(for_android(&usual.0, &[connection], &offer).unwrap_or(usual))
 }
 
-/// Returns true for the offer of Android, if it may present a certificate. Before release 13 it cannot fragment a message under
-/// an AEAD. It begins with MODP-4096 and with a proposal that has a separate integrity algorithm and the PRF AES-XCBC.
-fn needs_separate_integrity<'a>(
-    mut connections: impl Iterator<Item = &'a Connection>,
+/// Returns a suite without an AEAD instead of `usual`, if the peer is Android and may present a certificate. Before release 13
+/// it cannot fragment a message under an AEAD. The suite must exclude none of the `connections` that `usual` admits.
+///
+/// Android's first proposal has a separate integrity algorithm and the PRF AES-XCBC, and begins its groups with MODP-4096.
+fn for_android(
+    usual: &IkeProposal,
+    connections: &[&Connection],
     offer: &[&Proposal],
-    offered: Option<Group>,
-) -> bool {
-    let is_of_android = |first: &&Proposal| {
-        first.has(TransformType::INTEG)
-            && first.of(TransformType::PRF).any(|it| it.as_prf() == Some(Prf::AesXcbc))
+) -> Option<(IkeProposal, Proposal)> {
+    let first = offer.first().filter(|_| usual.protection.integ().is_none())?;
+    let is_android = first.has(TransformType::INTEG)
+        && first.of(TransformType::PRF).any(|it| it.as_prf() == Some(Prf::AesXcbc))
+        && first.of(TransformType::KE).next()?.as_group() == Some(Group::Modp4096);
+    if !is_android {
+        return None;
+    }
+    let admitting: Vec<_> = connections.iter().filter(|it| it.ike.contains(usual)).collect();
+    let with_certificates = admitting.iter().find(|it| matches!(it.remote_auth, Auth::Certificate(_)))?;
+    let is_as_strong = |it: &&IkeProposal| {
+        (it.group, it.additional, it.is_legacy()) == (usual.group, usual.additional, usual.is_legacy())
     };
-    offered == Some(Group::Modp4096)
-        && offer.first().is_some_and(is_of_android)
-        && connections.any(|it| matches!(it.remote_auth, Auth::Certificate(_)))
+    let others =
+        with_certificates.ike.iter().filter(is_as_strong).filter(|it| it.protection.integ().is_some());
+    let mut offered = others.filter_map(|suite| Some((*suite, match_ike(first, suite)?)));
+    offered.find(|(suite, _)| admitting.iter().all(|it| it.ike.contains(suite)))
 }
 
 /// Selects our first acceptable suite with the group of the KE payload, or else our first acceptable suite (the peer
@@ -89,7 +96,7 @@ fn needs_separate_integrity<'a>(
 fn best<'a, Ours: Iterator<Item = &'a IkeProposal>>(
     ours: impl Fn() -> Ours,
     offer: &[&Proposal],
-    (offered, avoids_aead): (Option<Group>, bool),
+    offered: Option<Group>,
 ) -> Option<(IkeProposal, Proposal)> {
     let fit = |suite: &IkeProposal| {
         let answer = offer.iter().find_map(|proposal| match_ike(proposal, suite))?;
@@ -100,10 +107,7 @@ fn best<'a, Ours: Iterator<Item = &'a IkeProposal>>(
     [false, true].into_iter().find_map(|legacy| {
         let possible = move |suite: &&IkeProposal| additional || suite.additional.is_none();
         let ours = || ours().filter(move |suite| possible(suite) && suite.is_legacy() == legacy);
-        let with_group = || ours().filter(|suite| Some(suite.group) == offered);
-        let without_aead = || with_group().filter(|suite| suite.protection.integ().is_some()).find_map(fit);
-        let preferred = avoids_aead.then(without_aead).flatten();
-        preferred.or_else(|| with_group().find_map(fit)).or_else(|| ours().find_map(fit))
+        ours().filter(|suite| Some(suite.group) == offered).find_map(fit).or_else(|| ours().find_map(fit))
     })
 }
 

@@ -86,22 +86,23 @@ fn every_profile_survives_a_drain_and_a_cold_start() {
 }
 
 #[test]
-fn only_android_gets_aes_cbc_where_certificates_are_accepted() {
+fn only_android_gets_aes_cbc_and_only_where_that_excludes_no_connection() {
     let corp = Corp::new(Key::Rsa);
-    for profile in PROFILES.iter().filter(|it| it.expected.0.starts_with("aes256gcm16")) {
+    let profiles = PROFILES.iter().filter(|it| it.expected.0.starts_with("aes256gcm16"));
+    for (profile, has_aead_only) in profiles.flat_map(|it| [(it, false), (it, true)]) {
         let mut gateway = gateway(profile, &corp);
+        let mut passwords = Connection { name: "passwords".into(), ..gateway.connections[0].clone() };
+        passwords.ike.retain(|it| !has_aead_only || it.protection.integ().is_none());
         gateway.connections[0].remote_auth = Auth::Certificate(trusting(&corp.root));
+        gateway.connections.push(passwords);
         let mut lab = Lab::with(gateway);
         let (_, request) = start_client(&mut lab, profile, &corp);
         let response = ipsec::wire::Message::parse(&lab.deliver_all(&request)[0].octets).unwrap();
         // The others may be asked for another group first.
         let chosen = response.payloads.sa().map(|sa| &sa.proposals[0]);
-        assert_eq!(
-            chosen.is_some_and(|it| it.of(ipsec::wire::TransformType::INTEG).any(|it| !it.is_none())),
-            profile.name.starts_with("Android"),
-            "{}",
-            profile.name
-        );
+        let is_cbc =
+            chosen.is_some_and(|it| it.of(ipsec::wire::TransformType::INTEG).any(|it| !it.is_none()));
+        assert_eq!(is_cbc, profile.name.starts_with("Android") && !has_aead_only, "{}", profile.name);
     }
 }
 
