@@ -121,10 +121,17 @@ fn refused_first_child_does_not_lead_the_next_attempt() {
 
 #[test]
 fn administrator_requests_the_rest_of_a_widened_network() {
-    for (at_peer, left) in [("10.20.0.0/22", 0), ("10.20.0.0/23", 1), ("10.20.1.0/24", 2)] {
+    // The peer's children, and the Child SAs that result.
+    let cases: [(&[&str], &[&str], bool); 3] = [
+        (&["10.20.0.0/22"], &["10.20.0.0/24", "10.20.0.0/22"], true),
+        (&["10.20.0.0/24"], &["10.20.0.0/24"], false),
+        (&["10.20.0.0/24", "10.20.3.0/24"], &["10.20.0.0/24", "10.20.3.0/24"], false),
+    ];
+    for (at_peer, expected, is_complete) in cases {
         let mut sites = Sites::initiating(|lyon, paris| {
-            lyon.connections[0].children[0].remote_ts = selectors(&["10.20.1.0/24"]);
-            paris.connections[0].children[0].local_ts = selectors(&[at_peer]);
+            lyon.connections[0].children[0].remote_ts = selectors(&["10.20.0.0/24"]);
+            let children = at_peer.iter().map(|own| child(paris, own, &[own], &["10.10.0.0/24"]));
+            paris.connections[0].children = children.collect();
         })
         .connect();
         sites.lyon.gateway.connections[0].children[0].remote_ts = selectors(&["10.20.0.0/22"]);
@@ -132,15 +139,17 @@ fn administrator_requests_the_rest_of_a_widened_network() {
             let (gateway, record) = (&sites.lyon.gateway, sites.lyon.only());
             unserved_networks(gateway, &gateway.connections[0], &record, std::slice::from_ref(&record))
         };
-        let (names, parts): (Vec<_>, Vec<_>) = unserved(&sites).into_iter().unzip();
-        assert_eq!(parts, ["10.10.0.0/24 to 10.20.0.0/24", "10.10.0.0/24 to 10.20.2.0/23"]);
+        let (names, pairs): (Vec<_>, Vec<_>) = unserved(&sites).into_iter().unzip();
+        assert_eq!(pairs, ["10.10.0.0/24 to 10.20.0.0/22"]);
 
         let kind = NoticeKind::RequestChildren { names, by_administrator: true, packet: None };
         let notice = Notice { connection: NAME.into(), spi: sites.lyon.only().spi, kind };
         sites.lyon.engine(|endpoint, ctx| endpoint.notice(notice, ctx));
         sites.pass_in_steps(2_000);
         sites.assert_one();
-        assert_eq!((unserved(&sites).len(), sites.failures()), (left, Vec::new()), "{at_peer}");
+        let remote = Vec::from_iter(sites.lyon.only().children.iter().map(|it| it.remote_ts[0].to_string()));
+        assert_eq!(remote, expected);
+        assert_eq!((unserved(&sites).is_empty(), sites.failures()), (is_complete, Vec::new()), "{at_peer:?}");
     }
 }
 

@@ -178,7 +178,7 @@ pub struct Initiated {
     pub owner: Option<String>,
     /// False if the connection and all its children were already up.
     pub initiated: bool,
-    /// The parts of its networks that the peer has not accepted.
+    /// The pairs of networks of which its Child SAs carry only a part.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unserved: Vec<String>,
 }

@@ -17,7 +17,9 @@ pub struct InitiateArgs {
 pub fn execute(args: InitiateArgs, context: &Context) -> Result<Exit, UserError> {
     let initiated = context.call(call::Initiate { connection: args.connection })?;
     for part in &initiated.unserved {
-        context.out.warn(&format!("warning: the peer has not accepted {part}"));
+        context.out.warn(&format!(
+            "warning: only a part of {part} is carried: the peer has refused the rest, or not answered yet"
+        ));
     }
     context.finish(&initiated, text, rows)
 }

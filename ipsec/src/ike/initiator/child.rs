@@ -233,23 +233,24 @@ impl Endpoint {
     ) -> Option<Event> {
         let (sa, pair) = (self.sas.get_mut(&record.spi)?, gap.pair?);
         let round = sa.round.as_mut()?;
+        let is_duplicate =
+            record.children.iter().any(|it| it.local_ts == new.local_ts && it.remote_ts == new.remote_ts);
         let is_filled = match gap.origin {
-            Origin::Configuration | Origin::Remainder => serves(new, &pair),
+            Origin::Configuration => serves(new, &pair),
+            Origin::Remainder => !is_duplicate,
             _ => round.packet.is_some_and(|it| it.is_carried_by(new)),
         };
         if is_filled {
             return None;
         }
-        let is_duplicate =
-            record.children.iter().any(|it| it.local_ts == new.local_ts && it.remote_ts == new.remote_ts);
         if is_duplicate && gap.origin != Origin::Configuration {
             sa.timers.enqueue(SaCommand::DeleteDuplicateChild(record.spi, new.spi_in));
             if let (Origin::PacketPorts(_), Some(packet)) = (gap.origin, round.packet) {
                 round.declined.insert(packet, now);
             }
         }
-        // The gap of one packet stays open, because the peer may accept the next packet with the same gap.
         let is_silent = serves(new, &pair) || gap.origin == Origin::Remainder;
+        // The gap of one packet stays open, because the peer may accept the next packet with the same gap.
         if matches!(gap.origin, Origin::Configuration | Origin::PacketAfterHostPair) {
             round.abandoned.insert(gap);
         }

@@ -110,7 +110,12 @@ impl Handle<call::Initiate> for Daemon {
                     continue;
                 }
             }
-            let (has_grown, unserved) = self.request_remainders(&cluster, record.spi).await;
+            // A new IKE SA has just requested the whole networks.
+            let (has_grown, unserved) = if started {
+                Default::default()
+            } else {
+                self.request_remainders(&cluster, record.spi).await
+            };
             return Ok(api::Initiated {
                 peer_id: record.peer_id.to_string(),
                 spi: record.spi,
@@ -136,7 +141,7 @@ async fn start(mailbox: &Mailbox<Message>, connection: &str) -> ControlResult<()
 
 impl Daemon {
     /// Requests the parts of networks that the Child SAs of the IKE SA `spi` leave out. Returns whether it has gained any, and
-    /// describes the others.
+    /// describes the pairs of networks that still lack one.
     async fn request_remainders(&self, cluster: &Cluster, spi: Spi) -> (bool, Vec<String>) {
         let unserved = || {
             let (state, gateway) = (cluster.state(), self.gateway.load());
@@ -150,6 +155,7 @@ impl Daemon {
         let Some((before, mut seen)) = unserved().filter(|(parts, _)| !parts.is_empty()) else {
             return (false, Vec::new());
         };
+        let children_before = seen.children.len();
         let names = before.iter().map(|(child, _)| child.clone()).collect();
         let kind = NoticeKind::RequestChildren { names, by_administrator: true, packet: None };
         let notice = Notice { connection: seen.connection.clone(), spi, kind };
@@ -164,8 +170,9 @@ impl Daemon {
                 break;
             }
         }
+        let has_grown = seen.children.len() > children_before;
         let after = unserved().map_or_else(|| before.clone(), |(parts, _)| parts);
-        (after != before, after.into_iter().map(|(child, part)| format!("{part} (child {child})")).collect())
+        (has_grown, after.into_iter().map(|(child, part)| format!("{part} (child {child})")).collect())
     }
 
     fn remote_identity(&self, connection: &str) -> ControlResult<Option<Identity>> {
