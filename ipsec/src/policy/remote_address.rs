@@ -201,6 +201,12 @@ impl PeerName {
         self.state().addresses.clone()
     }
 
+    /// Returns true if the last lookup has failed, and an earlier one has not.
+    pub fn is_outdated(&self) -> bool {
+        let state = self.state();
+        state.addresses.is_empty() && !state.last_found.is_empty()
+    }
+
     /// Requests a lookup that begins after this call.
     pub fn request_lookup(&self) {
         self.state().requested += 1;

@@ -181,10 +181,22 @@ fn last_address_is_called_while_the_name_does_not_resolve() {
     let mut sites = Sites::initiating(|lyon, _| {
         lyon.connections[0].remote_address = RemoteAddress(vec![PeerAddress::Name(name.clone())]);
     });
-    sites.pass(0);
     name.finish_lookup(name.begin_lookup(), Vec::new());
-    sites.pass_in_steps(1_000);
+    sites.pass(0);
     sites.assert_one();
+}
+
+#[test]
+fn connection_is_for_one_site_by_its_identity_or_its_address() {
+    let mut connection = Sites::new(Start::None, Start::None).lyon.gateway.connections[0].clone();
+    let one = connection.remote_address.clone();
+    for (id, address, expected) in
+        [("paris", RemoteAddress::default(), 1), ("*", one, 1), ("*", RemoteAddress::default(), 0)]
+    {
+        connection.remote_id = IdPattern(id.into()).into();
+        connection.remote_address = address;
+        assert_eq!(connection.site_networks().len(), expected, "{id}");
+    }
 }
 
 #[test]

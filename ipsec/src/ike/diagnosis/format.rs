@@ -6,7 +6,7 @@ use crypto::certificate::Certificate;
 
 use super::Cause;
 use crate::ike::{authentication, negotiate, ppk};
-use crate::policy::{Auth, Child, Connection, IdKind, Identity, IkeProposal, Selector};
+use crate::policy::{Auth, Child, Connection, IdKind, Identity, IkeProposal, PeerAddress, Selector};
 use crate::radius::methods::NAMED;
 use crate::types::ChildSpi;
 use crate::wire::{
@@ -59,9 +59,7 @@ pub fn settings(connection: &Connection, cause: Cause) -> Option<String> {
             list(connection.children.iter().map(describe), "; ")
         }
         Cause::GatewayRejected | Cause::GatewayCredential | Cause::EapSilent => credential(connection),
-        Cause::PeerSilent | Cause::Unresolved => {
-            format!("address {}", list(&connection.remote_address.0, " "))
-        }
+        Cause::PeerSilent | Cause::Unresolved => addresses(connection),
         Cause::Malformed
         | Cause::Internal
         | Cause::Overload
@@ -197,7 +195,7 @@ fn requirements(connection: &Connection) -> String {
         parts.push(format!("gateway id {}", connection.local_id));
     }
     if !connection.remote_address.is_any() {
-        parts.push(format!("address {}", list(&connection.remote_address.0, " ")));
+        parts.push(addresses(connection));
     }
     if connection.ppk.required {
         parts.push(format!("ppk {}", connection.ppk.id));
@@ -212,6 +210,14 @@ fn requirements(connection: &Connection) -> String {
         parts.push(format!("servers {}", list(&radius.servers, " ")));
     }
     parts.join(", ")
+}
+
+fn addresses(connection: &Connection) -> String {
+    let describe = |entry: &PeerAddress| match entry {
+        PeerAddress::Name(name) if name.is_outdated() => format!("{entry} (does not resolve now)"),
+        _ => entry.to_string(),
+    };
+    format!("address {}", list(connection.remote_address.0.iter().map(describe), " "))
 }
 
 /// Describes how the gateway authenticates itself.

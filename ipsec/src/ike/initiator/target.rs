@@ -32,7 +32,9 @@ impl Endpoint {
             remote.names().for_each(PeerName::request_lookup);
             now
         });
-        if remote.names().any(PeerName::is_pending) && now.since(since) < limits::LOOKUP_WAIT_MS {
+        // A resolver that has failed may take long to fail again.
+        let is_awaited = |name: &PeerName| name.is_pending() && !name.is_outdated();
+        if remote.names().any(is_awaited) && now.since(since) < limits::LOOKUP_WAIT_MS {
             start.at = now.after(limits::LOOKUP_POLL_MS);
             return unknown.cloned().map(Action::Resolve);
         }
