@@ -234,8 +234,9 @@ pub mod short_check {
     pub const PER_LOGIN: usize = 16;
     /// A peer that is heard within this time is not checked, which also limits the rate of its checks.
     pub const WAIT_MS: u64 = 500;
-    /// The retransmissions of such a check. About 6 s in total: Android retries after 8 s, and then only after 38 s.
+    /// The retransmissions of such a check, and the longest wait for a response. Under 6 s in all: Android retries after 8 s, and then only after 38 s.
     pub const TRIES: u32 = 2;
+    pub const WAIT_MS_MAX: u64 = 2_000;
 }
 
 /// A tunnel is reported when it has sent ESP for this long, and before this many liveness checks, without receiving any.

@@ -264,6 +264,7 @@ impl Endpoint {
         records.iter().for_each(|record| endpoint.load_sa(record, ctx));
         endpoint.spread_liveness(&records, ctx);
         endpoint.resume_counts(&records, ctx);
+        endpoint.resume_short_checks(&records, ctx);
         endpoint.starts.reconfigure(guard.segment, ctx);
         endpoint
     }

@@ -115,7 +115,8 @@ impl Endpoint {
         timer.tries += 1;
         //= IK-105
         let uses_mobike = record.mobility.is_some() && record.phase == Phase::Established;
-        let tries = if sa.timers.short_check == Some(ShortCheck::Requested) {
+        let is_short = sa.timers.short_check == Some(ShortCheck::Requested);
+        let tries = if is_short {
             limits::short_check::TRIES
         } else if uses_mobike {
             limits::RETRANSMIT_TRIES_MOBIKE
@@ -125,7 +126,8 @@ impl Endpoint {
         if timer.tries > tries {
             return self.remove_unanswered(record, ctx);
         }
-        timer.wait_ms = timer.wait_ms * limits::RETRANSMIT_PERCENT / 100;
+        let wait_ms_max = if is_short { limits::short_check::WAIT_MS_MAX } else { u64::MAX };
+        timer.wait_ms = wait_ms_max.min(timer.wait_ms * limits::RETRANSMIT_PERCENT / 100);
         timer.at = ctx.now.after(timer.wait_ms);
         let tries = timer.tries;
         sa.schedule(record, ctx);

@@ -186,6 +186,37 @@ fn networks(lab: &Lab) -> Vec<String> {
 }
 
 #[test]
+fn delayed_login_of_a_site_is_refused() {
+    let mut lab = for_eight_networks();
+    let config =
+        || Config { local_ts: selectors(&["10.20.0.0/24"]), ask_ip4: false, ..client_config("site") };
+    let (_, delayed) = lab.complete_init(config());
+    lab.sleep(1_000);
+    lab.connect(config());
+    let newer = lab.only().spi;
+    lab.deliver_all(&delayed);
+    assert_eq!(lab.only().spi, newer);
+}
+
+#[test]
+fn dead_ike_sa_of_a_site_ends_although_its_owner_changes() {
+    let mut lab = for_eight_networks();
+    open_later(&mut lab, "10.20.0.0/24", false);
+    lab.last_inbound.clear();
+    lab.sleep(1_000);
+    let local_id = Identity::parse("site@example.org");
+    lab.connect(Config {
+        local_id,
+        local_ts: selectors(&["10.20.1.0/24"]),
+        ask_ip4: false,
+        ..client_config("site")
+    });
+    lab.take_over();
+    lab.sleep_seconds(8);
+    assert_eq!(networks(&lab), ["10.20.1.0/24"]);
+}
+
+#[test]
 fn site_keeps_one_ike_sa_for_each_configured_pair() {
     let mut lab = for_eight_networks();
     let mut expected = Vec::from_iter((0..8).map(|third| format!("10.20.{third}.0/24")));

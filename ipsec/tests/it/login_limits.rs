@@ -419,6 +419,16 @@ fn refused_login_at_the_limit_closes_itself_and_no_tunnel() {
 }
 
 #[test]
+fn device_that_restarts_at_the_limit_closes_its_own_tunnel() {
+    let mut lab = lab_with_max_tunnels(2);
+    let [idle, _, again] = [5_000, 5_001, 5_001].map(|port| {
+        lab.now += 1_000;
+        spi_of(&lab.connect(at_port("anna", port)))
+    });
+    assert!(established(&lab).len() == 2 && [idle, again].iter().all(|it| established(&lab).contains(it)));
+}
+
+#[test]
 fn delayed_login_at_the_limit_closes_no_newer_tunnel() {
     let mut lab = lab_with_max_tunnels(1);
     let (_, delayed) = lab.complete_init(at_port("anna", 4_000));
@@ -426,7 +436,7 @@ fn delayed_login_at_the_limit_closes_no_newer_tunnel() {
     let newer = spi_of(&lab.connect(next_device(&lab)));
     lab.deliver_all(&delayed);
     lab.sleep(0);
-    assert_eq!((established(&lab), causes(&lab)), (vec![newer], vec![Cause::Superseded]));
+    assert_eq!((established(&lab), causes(&lab)), (vec![newer], vec![Cause::TunnelLimit]));
 }
 
 /// The larger limit exceeds the number of IKE SAs that a login compares.

@@ -6,7 +6,7 @@ use ipsec::client::{Client, Config};
 use ipsec::policy::Unique;
 use ipsec::record::Phase;
 
-use crate::common::lab::{Lab, client_config, policy};
+use crate::common::lab::{Lab, client_config, policy, selectors};
 
 /// The addresses of the lab's pool.
 const POOL: u16 = 6;
@@ -62,6 +62,19 @@ fn only_a_request_for_its_address_over_the_same_path_closes_a_tunnel_at_once() {
         let second = lab.connect(config).addresses()[0];
         assert_eq!((second == first, held(&lab).len()), (is_closed, 2 - usize::from(is_closed)), "{what}");
     }
+}
+
+#[test]
+fn connection_for_other_networks_does_not_take_the_address_that_it_remembers() {
+    let mut lab = lab();
+    let mut log_in = |network, wanted: Option<IpAddr>| {
+        let mut config = Config { remote_ts: selectors(&[network]), ..at_port("anna", 5_000) };
+        config.dialect.wanted_address = wanted.map(|it| it.to_string().parse().unwrap());
+        lab.sleep(100);
+        lab.connect(config).addresses()[0]
+    };
+    let first = log_in("10.10.0.0/25", None);
+    assert_ne!(log_in("10.10.0.128/25", Some(first)), first);
 }
 
 #[test]

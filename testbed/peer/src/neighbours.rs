@@ -87,9 +87,12 @@ impl Neighbours {
     }
 
     pub fn tick(&mut self, gateway: &mut Gateway) {
-        // A takeover ends the checks, and the ordinary ones are off.
+        // A takeover ends the checks of clients, and the ordinary ones are off. Those of a site begin again.
         if std::mem::replace(&mut self.takeovers, gateway.takeovers) != gateway.takeovers {
-            self.devices.iter_mut().for_each(|device| device.dead.clear());
+            for device in &mut self.devices {
+                device.dead.retain(|_| device.kind == Kind::SecondChild);
+                device.changed_at = gateway.now;
+            }
         }
         let mut has_site_rebooted = None;
         for (at, device) in self.devices.iter_mut().enumerate() {

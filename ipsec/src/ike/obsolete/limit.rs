@@ -12,9 +12,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::login::has_overtaken;
+use super::login::{has_overtaken, is_on_same_path};
 use super::networks::coexisting_max;
 use crate::ike::diagnosis::{Cause, Failure};
+use crate::ike::terminate::closing_steps;
 use crate::ike::{Action, Context, Endpoint};
 use crate::limits::REOPENED_MAX;
 use crate::limits::login::{COMPARED_MAX, ENDED_PER_IDENTITY};
@@ -46,6 +47,19 @@ pub(in crate::ike) enum Count {
     Known(BTreeMap<Spi, u64>),
 }
 
+/// The order in which logins are closed. The one that decides closes none after itself.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Class {
+    /// A device whose Child SA is refused keeps trying, so its IKE SAs are less silent than an idle tunnel.
+    NoTunnel,
+    RefusedLogin,
+    /// Most likely that of the same device, before its restart.
+    SamePath,
+    Older,
+    Login,
+    Newer,
+}
+
 impl Count {
     /// Returns the state of a login that has just been committed. `has_requested_child` is false for RFC 6023.
     pub fn of_new(record: &IkeRecord, has_requested_child: bool, ctx: &Context<'_>) -> Count {
@@ -69,13 +83,12 @@ impl Endpoint {
     /// Counts the identities of a new owner's `records` again, because the previous owner may have committed a login without
     /// counting it. If the newest login is in a segment that has not moved, an excess stays until the identity's next login.
     pub(in crate::ike) fn resume_counts(&mut self, records: &[Arc<IkeRecord>], ctx: &Context<'_>) {
-        let recent =
-            records.iter().filter(|it| ctx.utc.since(it.established_at) < RECOUNTED_MS && !it.is_empty());
-        let newest: BTreeMap<_, _> = {
-            let mut sorted: Vec<_> = recent.collect();
-            sorted.sort_by_key(|it| it.established_at);
-            sorted.into_iter().map(|it| ((&it.connection, it.peer_id.canonical()), it)).collect()
-        };
+        let is_recent =
+            |it: &&Arc<IkeRecord>| ctx.utc.since(it.established_at) < RECOUNTED_MS && !it.is_empty();
+        let mut recent: Vec<_> = records.iter().filter(is_recent).collect();
+        recent.sort_by_key(|it| it.established_at);
+        let newest: BTreeMap<_, _> =
+            recent.into_iter().map(|it| ((&it.connection, it.peer_id.canonical()), it)).collect();
         for record in newest.into_values() {
             let (others, excess) = others_and_excess(record, ctx);
             let is_newest = others.iter().all(|it| it.is_empty() || !has_overtaken(it, record, ctx));
@@ -97,52 +110,60 @@ impl Endpoint {
     }
 
     /// Takes the next step for a new login. It repeats until the state shows no excess, because a change can be refused.
-    pub(in crate::ike) fn limit_tunnels(&mut self, record: &IkeRecord, ctx: &Context<'_>) -> Option<Action> {
+    pub(in crate::ike) fn limit_tunnels(
+        &mut self,
+        record: &Arc<IkeRecord>,
+        ctx: &Context<'_>,
+    ) -> Option<Action> {
         let sa = self.sas.get_mut(&record.spi).filter(|sa| sa.count.is_due())?;
-        let (mut others, excess) = others_and_excess(record, ctx);
-        match &sa.count {
-            _ if excess == 0 => others.clear(),
-            Count::Refused => others.retain(|it| it.is_empty()),
-            Count::Known(known) => {
-                // Without an answer: the peer was there at its login, and would be gone if it had failed a liveness check.
-                let dpd_ms =
-                    ctx.gateway.connection(&record.connection).map(|it| it.dpd_ms).filter(|ms| *ms > 0);
-                let assumed_ms =
-                    |it: &IkeRecord| ctx.utc.since(it.established_at).min(dpd_ms.unwrap_or(u64::MAX));
-                let silence_ms =
-                    |it: &IkeRecord| known.get(&it.spi).copied().unwrap_or_else(|| assumed_ms(it));
-                // A device whose Child SA is refused keeps trying, so its IKE SAs are less silent than an idle tunnel.
-                let is_tunnel = |it: &IkeRecord| it.phase == Phase::Established && !it.is_empty();
-                others.sort_by_key(|it| {
-                    (
-                        is_tunnel(it),
-                        has_overtaken(it, record, ctx),
-                        Reverse(silence_ms(it)),
-                        it.established_at,
-                    )
-                });
+        let (mut all, excess) = others_and_excess(record, ctx);
+        let known = match &sa.count {
+            _ if excess == 0 => {
+                sa.count = Count::Done;
+                return None;
             }
+            Count::Known(known) => Some(known),
+            Count::Refused => None,
             _ => {
                 sa.count = Count::Asked;
-                let others = others.iter().map(|other| other.spi).collect();
+                let others = all.iter().map(|other| other.spi).collect();
                 return Some(Action::QuerySilence(SilenceQuery { spi: record.spi, others }));
             }
+        };
+        // Without an answer: the peer was there at its login, and would be gone if it had failed a liveness check.
+        let dpd_ms = ctx.gateway.connection(&record.connection).map(|it| it.dpd_ms).filter(|ms| *ms > 0);
+        let assumed_ms = |it: &IkeRecord| ctx.utc.since(it.established_at).min(dpd_ms.unwrap_or(u64::MAX));
+        let silence_ms = |it: &IkeRecord| {
+            known.and_then(|known| known.get(&it.spi).copied()).unwrap_or_else(|| assumed_ms(it))
+        };
+        let class = |it: &IkeRecord| match it.spi == record.spi {
+            true if known.is_none() => Class::RefusedLogin,
+            true => Class::Login,
+            false if it.phase != Phase::Established || it.is_empty() => Class::NoTunnel,
+            false if has_overtaken(it, record, ctx) => Class::Newer,
+            false if is_on_same_path(it, record) => Class::SamePath,
+            false => Class::Older,
+        };
+        all.push(record.clone());
+        all.sort_by_key(|it| (class(it), Reverse(silence_ms(it)), it.established_at));
+        all.truncate(excess);
+
+        let mut steps = Vec::from_iter(
+            ctx.view.can_require_logins().then(|| Step::RequireLogins(ctx.view.logins(record))),
+        );
+        if let Some(at) = all.iter().position(|it| it.spi == record.spi) {
+            all.truncate(at + 1);
+            steps.extend(closing_steps(record, CloseReason::Superseded));
         }
-        others.truncate(excess);
-        if others.is_empty() {
-            if excess > 0 && matches!(sa.count, Count::Refused) {
-                sa.timers.close(CloseReason::Refused);
-            }
-            sa.count = Count::Done;
-            return None;
-        }
+        steps.extend(
+            all.iter()
+                .filter(|it| it.spi != record.spi)
+                .map(|it| Step::Supersede { spi: it.spi, silently: false }),
+        );
         let reason =
             Cause::TunnelLimit.because("replaced by a newer login, because the identity has too many");
-        let required = ctx.view.can_require_logins().then(|| Step::RequireLogins(ctx.view.logins(record)));
-        let closing = others.iter().map(|old| Step::Supersede { spi: old.spi, silently: false });
-        let steps = required.into_iter().chain(closing).collect();
-        let replaced = others.iter().filter(|old| old.phase == Phase::Established);
-        let events = replaced.map(|old| Failure::from(reason).of_sa(old).abandoned(old.path.peer)).collect();
+        let closed = all.iter().filter(|it| it.phase == Phase::Established);
+        let events = closed.map(|it| Failure::from(reason).of_sa(it).abandoned(it.path.peer)).collect();
         sa.busy = true;
         Some(self.commit(record, steps, Vec::new(), events, ctx))
     }
@@ -154,15 +175,6 @@ pub(in crate::ike) fn logins_max(record: &IkeRecord, ctx: &Context<'_>) -> Optio
     let configured = (connection.max_tunnels > 0).then_some(connection.max_tunnels);
     let implied = (connection.unique == Unique::Replace).then(|| coexisting_max(connection) + DUPLICATES_MAX);
     configured.into_iter().chain(implied).min().filter(|_| !connection.is_unverified(&record.peer_id))
-}
-
-/// Returns true if the login `new` could make room only by closing a newer tunnel.
-pub(super) fn is_overtaken(new: &IkeRecord, ctx: &Context<'_>) -> bool {
-    let (others, excess) = others_and_excess(new, ctx);
-    excess > 0
-        && others
-            .iter()
-            .all(|it| it.phase == Phase::Established && !it.is_empty() && has_overtaken(it, new, ctx))
 }
 
 /// Returns the steps that clean up those of `sas` that have ended but are not removed yet, if the logins of `new` are limited.
@@ -196,6 +208,9 @@ fn others_and_excess(record: &IkeRecord, ctx: &Context<'_>) -> (Vec<Arc<IkeRecor
     let is_sample = others.len() == wanted && others.iter().all(|it| it.peer_id == record.peer_id);
     if others.len() == wanted && !is_sample {
         others = ctx.view.of_peer(&record.connection, &record.peer_id);
+    } else if is_sample {
+        others.retain(|it| !it.has_peer_at(record.path.peer));
+        others.extend(ctx.view.some_of_peer(record, Some(record.path.peer), wanted));
     }
     // During a rekey collision, one login has two established IKE SAs.
     let provisional: BTreeSet<Spi> = others.iter().filter_map(|other| other.colliding_ike_sa()).collect();

@@ -9,6 +9,7 @@ use super::simultaneous::is_recent;
 use super::{Facts, Verdict, limit, verdict};
 use crate::ike::create_child::dynamic_addresses;
 use crate::ike::diagnosis::{Cause, Reason};
+use crate::ike::initiator::gap::overlaps;
 use crate::ike::nodes::{NodeState, Nodes};
 use crate::ike::responder::lease::requested_addresses;
 use crate::ike::{Context, negotiate};
@@ -16,7 +17,7 @@ use crate::limits::login::COMPARED_MAX;
 use crate::limits::short_check::PER_LOGIN;
 use crate::limits::{REOPENED_MAX, SIMULTANEOUS_START_MS};
 use crate::policy::{Connection, Unique};
-use crate::record::{IkeRecord, Phase, Side, Step};
+use crate::record::{ChildRecord, IkeRecord, Phase, Side, Step};
 use crate::wire::{NotifyType, Payloads};
 
 /// The older IKE SAs that a login concerns.
@@ -28,13 +29,14 @@ pub(in crate::ike) struct Older {
 }
 
 impl Older {
-    /// Compares the login `new` with the others. `fixed` holds the addresses of a managed user. Fails if the login would close a
+    /// Compares the login `new` with the others. `fixed` holds the addresses of a managed user, and `granted` those from a
+    /// RADIUS server. Fails if the login would close a
     /// newer one, as the delayed or replayed IKE_AUTH of an abandoned attempt would.
     //= IK-54
     pub fn of(
         new: &IkeRecord,
         connection: &Connection,
-        (request, fixed): (&Payloads, &[IpAddr]),
+        (request, fixed, granted): (&Payloads, &[IpAddr], &[IpAddr]),
         ctx: &Context<'_>,
     ) -> Result<Older, Reason> {
         let is_verified = !connection.is_unverified(&new.peer_id);
@@ -42,6 +44,7 @@ impl Older {
         let initial_contact = request.has_notify(NotifyType::INITIAL_CONTACT);
         let wanted: Vec<_> =
             [true, false].into_iter().flat_map(|v4| requested(request, v4)).flatten().collect();
+        let wanted = [&wanted, granted].concat();
         let fixed: Vec<_> = fixed.iter().filter(|ip| !requested(request, ip.is_ipv4()).is_empty()).collect();
 
         let mut sas = Vec::new();
@@ -86,20 +89,26 @@ impl Older {
         let may_reopen = is_site && duplicates <= REOPENED_MAX;
         let nodes = Nodes::of(ctx);
         let with_facts = |old: Arc<IkeRecord>| {
-            let ends = (new.path.local, new.path.peer);
-            let is_on_same_path = [old.path, old.ike_path()].iter().any(|it| (it.local, it.peer) == ends);
+            let is_on_same_path = is_on_same_path(&old, new);
             let is_at_same_address = old.path.peer.ip() == new.path.peer.ip();
             // The peer has no way to use the same path, if its node has left.
             let has_left_node = is_at_same_address && nodes.state(old.path.local.ip()) != NodeState::Serving;
-            let is_taken =
-                |ip| fixed.contains(&ip) || wanted.contains(ip) && (is_on_same_path || has_left_node);
-            let is_peers_tunnel = old.initiator == Side::Peer && !old.children.is_empty();
+            // Two connections of one host can both remember an address, and would take it from each other without end.
+            let is_requested = |it: &ChildRecord| {
+                request.ts_r().is_some_and(|ts| it.local_ts.iter().any(|own| overlaps(own, &ts.selectors)))
+            };
+            let is_same_connection = old.children.is_empty() || old.children.iter().any(is_requested);
+            let is_same_device = (is_on_same_path || has_left_node) && is_same_connection;
+            let is_taken = |ip| fixed.contains(&ip) || wanted.contains(ip) && is_same_device;
+            let is_earlier_tunnel =
+                old.initiator == Side::Peer && !old.children.is_empty() && !has_overtaken(&old, new, ctx);
             let facts = Facts {
                 initial_contact,
                 is_site,
                 has_other_networks: has_other_networks(&old),
                 is_simultaneous: is_simultaneous(&old),
-                is_reopened: may_reopen && is_peers_tunnel && is_at_same_address && is_recent(&old, ctx),
+                is_reopened: may_reopen && is_earlier_tunnel && is_at_same_address && is_recent(&old, ctx),
+                is_at_same_address,
                 is_on_same_path,
                 loses_address: old.inner_addresses.iter().any(is_taken),
                 blocks_login: false,
@@ -107,8 +116,7 @@ impl Older {
             (old, facts)
         };
         let older = Older { unique, sas: sas.into_iter().map(with_facts).collect(), ended };
-        if older.with(Verdict::Close).any(|old| has_overtaken(old, new, ctx)) || limit::is_overtaken(new, ctx)
-        {
+        if older.with(Verdict::Close).any(|old| has_overtaken(old, new, ctx)) {
             return Err(Cause::Superseded
                 .because("the peer has established a newer IKE SA since this attempt started"));
         }
@@ -157,6 +165,10 @@ impl Older {
 /// Returns true if `other` was established after `attempt` started. A timestamp in the future is a clock error and is ignored.
 pub(super) fn has_overtaken(other: &IkeRecord, attempt: &IkeRecord, ctx: &Context<'_>) -> bool {
     attempt.established_at < other.established_at && other.established_at <= ctx.utc
+}
+
+pub(super) fn is_on_same_path(old: &IkeRecord, new: &IkeRecord) -> bool {
+    [old.path, old.ike_path()].iter().any(|it| (it.local, it.peer) == (new.path.local, new.path.peer))
 }
 
 fn requested(request: &Payloads, v4: bool) -> Vec<Option<IpAddr>> {

@@ -40,9 +40,10 @@ struct Facts {
     is_simultaneous: bool,
     /// The peer would open it again after a Delete.
     is_reopened: bool,
-    /// Both addresses and both ports are equal.
+    /// The peer has the same outer address; and both addresses and both ports are equal.
+    is_at_same_address: bool,
     is_on_same_path: bool,
-    /// The login takes its inner address: a fixed one, or one that it has requested over the same path.
+    /// The login takes its inner address: a fixed one, or one that it requests over the same path for the same networks.
     loses_address: bool,
     /// It has an inner address, and the login has got none of that family.
     blocks_login: bool,
@@ -55,7 +56,7 @@ fn verdict(unique: Unique, facts: Facts) -> Verdict {
         Unique::Never => false,
     };
     // The site may have rebooted, and need not say so.
-    let is_sibling = facts.is_site && unique == Unique::Replace;
+    let is_sibling = facts.is_site && (unique == Unique::Replace || facts.is_at_same_address);
     if facts.loses_address || is_replaced && !facts.is_simultaneous {
         Verdict::Close
     } else if is_replaced || is_sibling || facts.is_on_same_path || facts.blocks_login {

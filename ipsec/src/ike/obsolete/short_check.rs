@@ -1,8 +1,14 @@
 //! Removes an IKE SA within seconds unless its peer is heard. An ordinary liveness check takes minutes to fail.
 
+use std::sync::Arc;
+
+use super::login::has_overtaken;
+use super::simultaneous::is_recent;
+use super::{Facts, Verdict, verdict};
 use crate::ike::{Context, Endpoint, SaCommand};
 use crate::limits::RETRANSMIT_FIRST_MS;
-use crate::limits::short_check::WAIT_MS;
+use crate::limits::short_check::{PER_LOGIN, WAIT_MS};
+use crate::record::IkeRecord;
 use crate::types::{Millis, Spi};
 
 /// Any authentic message of the peer ends the check.
@@ -18,6 +24,28 @@ impl Endpoint {
         if let Some(sa) = self.sas.get_mut(&spi).filter(|sa| !sa.stale) {
             sa.timers.short_check.get_or_insert(ShortCheck::Waiting(now.after(WAIT_MS)));
             sa.wake();
+        }
+    }
+
+    /// Begins the checks again that the previous owner of `records` may have left unfinished: those of a site that has just logged in.
+    /// The dead IKE SA of a client holds up no traffic.
+    pub(in crate::ike) fn resume_short_checks(&mut self, records: &[Arc<IkeRecord>], ctx: &Context<'_>) {
+        for old in records {
+            let Some(site) = ctx.gateway.connection(&old.connection).filter(|it| it.pools.is_empty()) else {
+                continue;
+            };
+            let has_checked = |new: &Arc<IkeRecord>| {
+                let is_at_same_address = new.path.peer.ip() == old.path.peer.ip();
+                let facts =
+                    Facts { is_site: true, has_other_networks: true, is_at_same_address, ..Facts::default() };
+                has_overtaken(new, old, ctx)
+                    && is_recent(new, ctx)
+                    && verdict(site.unique, facts) == Verdict::Check
+            };
+            if ctx.view.logins(old) > 1 && ctx.view.some_of_peer(old, None, PER_LOGIN).iter().any(has_checked)
+            {
+                self.begin_short_check(old.spi, ctx.now);
+            }
         }
     }
 

@@ -84,7 +84,6 @@ impl Duplicates {
     }
 }
 
-/// Returns true if the peer may have opened `record` in reaction to a Delete.
 pub(super) fn is_recent(record: &IkeRecord, ctx: &Context<'_>) -> bool {
     ctx.utc.since(record.established_at) < REOPEN_MS
 }

@@ -19,6 +19,8 @@ fn verdicts_for_replace_keep_and_never() {
         ("other networks", sibling, [Check, Keep, Keep]),
         ("other networks on the same path", Facts { is_on_same_path: true, ..sibling }, [Check; 3]),
         ("other networks, INITIAL_CONTACT", Facts { initial_contact: true, ..sibling }, [Close, Close, Keep]),
+        ("other networks at another port", Facts { is_at_same_address: true, ..sibling }, [Check; 3]),
+        ("another device behind its NAT", Facts { is_at_same_address: true, ..client }, [Close, Keep, Keep]),
         ("a site that reopens it", Facts { is_reopened: true, ..site }, [Check, Keep, Keep]),
         ("our call", ours, [Check, Keep, Keep]),
         ("our call, INITIAL_CONTACT", Facts { initial_contact: true, ..ours }, [Check, Check, Keep]),

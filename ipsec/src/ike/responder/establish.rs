@@ -187,7 +187,8 @@ fn admit(
     let fixed = managed_users::fixed_addresses(record, connection, ctx).ok_or(
         Cause::Reconfigured.because("the user was added, removed or given another password during the login"),
     )?;
-    let older = Older::of(record, connection, (&auth.payloads, &fixed), ctx)?;
+    let granted = auth.peer.admitted.as_ref().map_or(&[][..], |it| &it.granted.addresses);
+    let older = Older::of(record, connection, (&auth.payloads, &fixed, granted), ctx)?;
     Ok(Admission { older, fixed })
 }
 

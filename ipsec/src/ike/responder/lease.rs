@@ -50,7 +50,8 @@ pub(super) fn lease(
             let kept = older
                 .iter()
                 .flat_map(|old| &old.inner_addresses)
-                .find(|ip| ip.is_ipv4() == v4 && pool.is_some_and(|pool| pool.contains(**ip)));
+                .filter(|ip| ip.is_ipv4() == v4 && pool.is_some_and(|pool| pool.contains(**ip)))
+                .min_by_key(|ip| Some(**ip) != requested);
             let leased = (fixed.iter().copied().find(|ip| ip.is_ipv4() == v4))
                 .or_else(|| assigned_address(connection, peer, chosen, older, v4, ctx))
                 .or_else(|| kept.copied())
