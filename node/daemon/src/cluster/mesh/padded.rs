@@ -26,6 +26,7 @@ const FIRST_ROUNDS: u64 = 24;
 pub struct Schedule {
     rounds: u64,
     frequent_until: u64,
+    compares_paths: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,6 +36,11 @@ pub struct Due {
 }
 
 impl Schedule {
+    /// Makes the probes of the route's MTU as frequent as the large ones, because only their responses tell paths apart.
+    pub fn compare_paths(&mut self, has_choice: bool) {
+        self.compares_paths = has_choice;
+    }
+
     /// `is_needed` asks for frequent probes, and `fits` says that the last probe of the route's MTU was answered. The link has
     /// room for one probe in `interval` rounds, a power of two. That does not delay the search for a loss.
     pub fn on_round(&mut self, round: u64, is_needed: bool, fits: bool, interval: u64) -> Due {
@@ -48,7 +54,7 @@ impl Schedule {
         let has_room = round.is_multiple_of(interval);
         Due {
             large: (is_new || is_frequent) && has_room || is_regular && !fits,
-            full_size: is_regular && has_room,
+            full_size: (is_regular || is_frequent && self.compares_paths) && has_room,
         }
     }
 }

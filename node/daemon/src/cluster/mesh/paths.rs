@@ -11,6 +11,9 @@ use raft::transport::PathState;
 /// The consecutive missed rounds after which a path is left. A single lost datagram must not move the connections.
 const SUSPECT_ROUNDS: u64 = 2;
 
+/// A path loses large frames if it has missed this many of its last 64 probes, and this many more for each that the best has missed.
+const LARGE_MISSES: u32 = 3;
+
 /// About a second, so that a few lost probes do not shrink the bundles.
 const LARGE_VALID_ROUNDS: u64 = 4;
 
@@ -35,8 +38,9 @@ struct Path {
     responded: bool,
     /// Consecutive rounds without a response.
     missed: u64,
-    /// The same two for large probes.
-    large_responded: bool,
+    /// The responses to large probes that no round has counted yet. A late one counts for the next round.
+    large_responses: u8,
+    /// A bit for each round of large probes, from the latest, which is set if the path has missed it.
     large_missed: u64,
     /// The rounds of large probes for which the last response to one remains valid.
     large_valid_for: u64,
@@ -52,12 +56,16 @@ impl PathSelector {
             state: PathState::Up,
             responded: false,
             missed: 0,
-            large_responded: false,
+            large_responses: 0,
             large_missed: 0,
             large_valid_for: 0,
             good: 0,
         };
         PathSelector { paths: addresses.iter().map(path).collect(), current: 0, probe_ms }
+    }
+
+    pub fn has_choice(&self) -> bool {
+        self.paths.len() > 1
     }
 
     /// Returns the index of the current path.
@@ -76,13 +84,14 @@ impl PathSelector {
 
     pub fn on_large_response(&mut self, from: SocketAddr) {
         for path in self.paths.iter_mut().filter(|path| path.address == from) {
-            (path.large_responded, path.large_valid_for) = (true, LARGE_VALID_ROUNDS);
+            path.large_responses = (path.large_responses + 1).min(2);
+            path.large_valid_for = LARGE_VALID_ROUNDS;
         }
     }
 
     /// Returns whether any path has answered the last large probes.
     pub fn has_large_response(&self) -> bool {
-        self.paths.iter().any(|path| path.large_responded)
+        self.paths.iter().any(|path| path.large_responses > 0)
     }
 
     /// Returns whether the current path has recently carried a probe of its route's MTU.
@@ -95,8 +104,10 @@ impl PathSelector {
         self.paths.iter_mut().for_each(|path| path.large_valid_for = path.large_valid_for.saturating_sub(1));
         if self.has_large_response() {
             for path in &mut self.paths {
-                path.large_missed =
-                    if std::mem::take(&mut path.large_responded) { 0 } else { path.large_missed + 1 };
+                // A path that misses small probes too is left for that, and need not prove more to return.
+                let is_missed = path.large_responses == 0 && path.missed == 0;
+                path.large_missed = path.large_missed << 1 | u64::from(is_missed);
+                path.large_responses = path.large_responses.saturating_sub(1);
             }
         }
     }
@@ -105,14 +116,20 @@ impl PathSelector {
     /// the new state.
     pub fn end_round(&mut self, mut on_change: impl FnMut(SocketAddr, PathState, PathState)) {
         let responding = self.paths.iter().enumerate().filter(|(_, path)| path.responded);
-        let best = responding.min_by_key(|(_, path)| path.large_missed >= SUSPECT_ROUNDS);
-        let Some((responding, best)) = best else { return };
+        let Some(fewest) = responding.clone().map(|(_, path)| path.large_missed.count_ones()).min() else {
+            return;
+        };
+        let loses_large = |path: &Path| {
+            u64::from(path.large_missed.trailing_ones()) >= SUSPECT_ROUNDS
+                || path.large_missed.count_ones() >= LARGE_MISSES * (fewest + 1)
+        };
+        let Some((responding, best)) = responding.min_by_key(|(_, path)| loses_large(path)) else { return };
         // A path without large frames is better than none.
-        let needs_large = best.large_missed < SUSPECT_ROUNDS;
+        let needs_large = !loses_large(best);
         for path in &mut self.paths {
             path.missed = if std::mem::take(&mut path.responded) { 0 } else { path.missed + 1 };
             let state = match path.missed {
-                _ if needs_large && path.large_missed >= SUSPECT_ROUNDS => PathState::Down,
+                _ if needs_large && loses_large(path) => PathState::Down,
                 ..SUSPECT_ROUNDS => PathState::Up,
                 missed if missed * self.probe_ms < DOWN_MS => PathState::Suspect,
                 _ => PathState::Down,
@@ -203,6 +220,28 @@ mod tests {
                 (current, !large.is_empty()),
                 "{what}"
             );
+        }
+    }
+
+    #[test]
+    fn path_that_loses_more_large_frames_than_another_is_left_for_good() {
+        let addresses = ["10.1.0.2:1", "10.2.0.2:1"].map(|address| address.parse().unwrap());
+        // Each path loses one large probe in this many.
+        for (one_in, expected) in [([7, u64::MAX], 1), ([7, 9], 0), ([50, u64::MAX], 0)] {
+            let mut selector = PathSelector::new(&addresses, 15);
+            for round in 1..3_000 {
+                for (address, one_in) in addresses.into_iter().zip(one_in) {
+                    selector.on_response(address);
+                    if round % 4 == 0 && round / 4 % one_in != 0 {
+                        selector.on_large_response(address);
+                    }
+                }
+                if round % 4 == 0 {
+                    selector.end_large_round();
+                }
+                selector.end_round(|_, _, _| {});
+                assert!(round < 100 || selector.current() == expected, "{one_in:?} in round {round}");
+            }
         }
     }
 

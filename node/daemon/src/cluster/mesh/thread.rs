@@ -312,8 +312,9 @@ impl MeshLoop {
         self.heartbeat.start_round(now, &nodes);
         self.rounds += 1;
         let mut padded = Vec::new();
-        for (&node, peer) in peers.iter() {
-            let due = self.padded_probes_due(node);
+        for (offset, (&node, peer)) in (0..).zip(peers.iter()) {
+            // The peers get their padded probes in different rounds, so that these do not queue behind each other.
+            let due = self.padded_probes_due(node, self.rounds + offset);
             padded.extend((due != Due::default()).then_some((node, peer, due)));
             let probe = self.heartbeat.probe(node, due.large, now);
             for index in 0..peer.addresses.len() {
@@ -339,7 +340,7 @@ impl MeshLoop {
         }
     }
 
-    fn padded_probes_due(&mut self, node: NodeId) -> Due {
+    fn padded_probes_due(&mut self, node: NodeId, round: u64) -> Due {
         let Some(selector) = self.selectors.get(&node).filter(|_| self.heartbeat.wants_large_probes(node))
         else {
             return Due::default();
@@ -347,7 +348,8 @@ impl MeshLoop {
         let is_needed = self.heartbeat.needs_frequent_large_probes(node);
         let interval = self.heartbeat.large_probe_interval(node);
         let schedule = self.schedules.entry(node).or_default();
-        schedule.on_round(self.rounds, is_needed, selector.has_large_response(), interval)
+        schedule.compare_paths(selector.has_choice());
+        schedule.on_round(round, is_needed, selector.has_large_response(), interval)
     }
 
     fn send_padded_probes(&mut self, node: NodeId, peer: &Peer, due: Due) {
