@@ -182,8 +182,28 @@ fn last_address_is_called_while_the_name_does_not_resolve() {
         lyon.connections[0].remote_address = RemoteAddress(vec![PeerAddress::Name(name.clone())]);
     });
     name.finish_lookup(name.begin_lookup(), Vec::new());
-    sites.pass(0);
+    sites.pass_in_steps(2_000);
     sites.assert_one();
+}
+
+#[test]
+fn call_to_the_last_address_ends_once_the_name_has_another() {
+    let name = PeerName::new("paris.example");
+    name.finish_lookup(name.begin_lookup(), vec!["203.0.113.1".parse().unwrap()]);
+    name.finish_lookup(name.begin_lookup(), Vec::new());
+    let mut sites = Sites::initiating(|lyon, _| {
+        lyon.connections[0].remote_address = RemoteAddress(vec![PeerAddress::Name(name.clone())]);
+    });
+    let mut called = Vec::new();
+    for step in 0..20 {
+        if name.is_pending() {
+            let found = (step >= 4).then(|| PARIS.parse().unwrap());
+            name.finish_lookup(name.begin_lookup(), found.into_iter().collect());
+        }
+        called.extend(sites.lyon.sleep(500).iter().map(|it| it.local.ip().to_string()));
+    }
+    called.dedup();
+    assert_eq!(called, ["203.0.113.1", PARIS]);
 }
 
 #[test]

@@ -36,7 +36,7 @@ use std::sync::Arc;
 use crypto::cipher::{OpenKey, SealKey};
 
 use crate::limits;
-use crate::policy::{Child, Connection, Identity, Start as When};
+use crate::policy::{Child, Connection, Identity, PeerName, Start as When};
 use crate::record::{CloseReason, IkeRecord, Phase, Side, Step};
 use crate::types::{Millis, Segment, Spi};
 use crate::wire::{ExchangeType, NotifyType};
@@ -182,7 +182,14 @@ impl Endpoint {
             start.wanted.extend(reauth::live_children(old).cloned());
             start.up = None;
         }
+        // The attempt may be calling the last address of a name that resolves to another one by now.
+        let has_moved =
+            start.redirect.is_none() && start.target.is_some_and(|ip| !address.targets().contains(&ip));
+        if start.attempt.take_if(|_| has_moved && start.tries > 0).is_some() {
+            return self.initiate_to(connection, address, ctx);
+        }
         if start.attempt.is_some() {
+            address.names().filter(|name| name.is_outdated()).for_each(PeerName::request_lookup);
             return self.repeat_request(name, ctx);
         }
         start.should_initiate(connection, ctx).then(|| self.initiate_to(connection, address, ctx)).flatten()

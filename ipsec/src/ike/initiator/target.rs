@@ -33,8 +33,10 @@ impl Endpoint {
             now
         });
         // A resolver that has failed may take long to fail again.
-        let is_awaited = |name: &PeerName| name.is_pending() && !name.is_outdated();
-        if remote.names().any(is_awaited) && now.since(since) < limits::LOOKUP_WAIT_MS {
+        let wait_ms = |name: &PeerName| {
+            if name.is_outdated() { limits::RETRANSMIT_FIRST_MS } else { limits::LOOKUP_WAIT_MS }
+        };
+        if remote.names().any(|name| name.is_pending() && now.since(since) < wait_ms(name)) {
             start.at = now.after(limits::LOOKUP_POLL_MS);
             return unknown.cloned().map(Action::Resolve);
         }
