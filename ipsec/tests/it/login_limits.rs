@@ -419,13 +419,19 @@ fn refused_login_at_the_limit_closes_itself_and_no_tunnel() {
 }
 
 #[test]
-fn device_that_restarts_at_the_limit_closes_its_own_tunnel() {
-    let mut lab = lab_with_max_tunnels(2);
-    let [idle, _, again] = [5_000, 5_001, 5_001].map(|port| {
-        lab.now += 1_000;
-        spi_of(&lab.connect(at_port("anna", port)))
-    });
-    assert!(established(&lab).len() == 2 && [idle, again].iter().all(|it| established(&lab).contains(it)));
+fn login_at_the_limit_closes_its_predecessor_but_no_other_connection_of_its_host() {
+    for (network, is_predecessor) in [("10.10.0.0/25", true), ("10.10.0.128/25", false)] {
+        let mut lab = lab_with_max_tunnels(2);
+        let logins = [(5_000, "10.10.0.0/25"), (5_001, "10.10.0.0/25"), (5_001, network)];
+        let [silent, on_same_path, new] = logins.map(|(port, network)| {
+            lab.now += 1_000;
+            let mut config = at_port("anna", port);
+            config.remote_ts = vec![Selector::network(net(network))];
+            spi_of(&lab.connect(config))
+        });
+        let stays = [silent, on_same_path, new].map(|it| established(&lab).contains(&it));
+        assert_eq!(stays, [is_predecessor, !is_predecessor, true]);
+    }
 }
 
 #[test]

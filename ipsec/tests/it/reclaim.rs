@@ -2,9 +2,10 @@
 
 use std::net::IpAddr;
 
-use ipsec::client::{Client, Config};
+use ipsec::client::{Client, Config, PayloadSlot};
 use ipsec::policy::Unique;
 use ipsec::record::Phase;
+use ipsec::wire::PayloadType;
 
 use crate::common::lab::{Lab, client_config, policy, selectors};
 
@@ -65,16 +66,29 @@ fn only_a_request_for_its_address_over_the_same_path_closes_a_tunnel_at_once() {
 }
 
 #[test]
-fn connection_for_other_networks_does_not_take_the_address_that_it_remembers() {
-    let mut lab = lab();
-    let mut log_in = |network, wanted: Option<IpAddr>| {
-        let mut config = Config { remote_ts: selectors(&[network]), ..at_port("anna", 5_000) };
-        config.dialect.wanted_address = wanted.map(|it| it.to_string().parse().unwrap());
+fn only_a_login_that_includes_its_networks_takes_the_address_of_a_tunnel() {
+    for (network, is_taken) in [
+        (Some("10.10.0.0/25"), true),
+        (Some("10.0.0.0/8"), true),
+        (None, true),
+        (Some("10.10.0.0/26"), false),
+        (Some("10.10.0.128/25"), false),
+    ] {
+        let mut lab = lab();
+        lab.gateway.dialect = ipsec::policy::Dialect::V2;
+        let config = |network| Config { remote_ts: selectors(&[network]), ..at_port("anna", 5_000) };
+        let first = lab.connect(config("10.10.0.0/25")).addresses()[0];
         lab.sleep(100);
-        lab.connect(config).addresses()[0]
-    };
-    let first = log_in("10.10.0.0/25", None);
-    assert_ne!(log_in("10.10.0.128/25", Some(first)), first);
+        let mut second = config(network.unwrap_or("10.10.0.0/25"));
+        second.dialect.wanted_address = Some(first.to_string().parse().unwrap());
+        if network.is_none() {
+            second.dialect.auth =
+                [PayloadType::IDi, PayloadType::AUTH, PayloadType::CP].map(PayloadSlot::Own).to_vec();
+        }
+        let (_, request) = lab.complete_init(second);
+        lab.deliver_all(&request);
+        assert_eq!((lab.records.len(), held(&lab).len()), (2, 2 - usize::from(is_taken)), "{network:?}");
+    }
 }
 
 #[test]

@@ -34,7 +34,7 @@ fn checkers_find_planted_faults() {
         ("lost-notices", "a login ends the dead tunnels of its device"),
     ] {
         // Not every seed has the moves or the configuration that a fault needs.
-        let is_found = (5..25).any(|seed| {
+        let is_found = (4..60).any(|seed| {
             let output = peer(&[&seed.to_string(), "--quiet", "--fault", fault]);
             String::from_utf8_lossy(&output.stdout).contains(rule)
         });

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::login::{has_overtaken, is_on_same_path};
-use super::networks::coexisting_max;
+use super::networks::{coexisting_max, is_succeeded_by};
 use crate::ike::diagnosis::{Cause, Failure};
 use crate::ike::terminate::closing_steps;
 use crate::ike::{Action, Context, Endpoint};
@@ -53,8 +53,8 @@ enum Class {
     /// A device whose Child SA is refused keeps trying, so its IKE SAs are less silent than an idle tunnel.
     NoTunnel,
     RefusedLogin,
-    /// Most likely that of the same device, before its restart.
-    SamePath,
+    /// Most likely that of the same connection of the same device, before its restart.
+    Predecessor,
     Older,
     Login,
     Newer,
@@ -136,12 +136,15 @@ impl Endpoint {
         let silence_ms = |it: &IkeRecord| {
             known.and_then(|known| known.get(&it.spi).copied()).unwrap_or_else(|| assumed_ms(it))
         };
+        let is_succeeded = |old: &IkeRecord| {
+            record.children.iter().any(|it| is_succeeded_by(old, &it.local_ts, &it.remote_ts))
+        };
         let class = |it: &IkeRecord| match it.spi == record.spi {
             true if known.is_none() => Class::RefusedLogin,
             true => Class::Login,
             false if it.phase != Phase::Established || it.is_empty() => Class::NoTunnel,
             false if has_overtaken(it, record, ctx) => Class::Newer,
-            false if is_on_same_path(it, record) => Class::SamePath,
+            false if is_on_same_path(it, record) && is_succeeded(it) => Class::Predecessor,
             false => Class::Older,
         };
         all.push(record.clone());

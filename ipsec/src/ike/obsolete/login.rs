@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::networks::{Networks, can_coexist, coexisting_max};
+use super::networks::{Networks, can_coexist, coexisting_max, is_succeeded_by};
 use super::simultaneous::is_recent;
 use super::{Facts, Verdict, limit, verdict};
 use crate::ike::create_child::dynamic_addresses;
 use crate::ike::diagnosis::{Cause, Reason};
-use crate::ike::initiator::gap::overlaps;
 use crate::ike::nodes::{NodeState, Nodes};
 use crate::ike::responder::lease::requested_addresses;
 use crate::ike::{Context, negotiate};
@@ -17,7 +16,7 @@ use crate::limits::login::COMPARED_MAX;
 use crate::limits::short_check::PER_LOGIN;
 use crate::limits::{REOPENED_MAX, SIMULTANEOUS_START_MS};
 use crate::policy::{Connection, Unique};
-use crate::record::{ChildRecord, IkeRecord, Phase, Side, Step};
+use crate::record::{IkeRecord, Phase, Side, Step};
 use crate::wire::{NotifyType, Payloads};
 
 /// The older IKE SAs that a login concerns.
@@ -94,10 +93,8 @@ impl Older {
             // The peer has no way to use the same path, if its node has left.
             let has_left_node = is_at_same_address && nodes.state(old.path.local.ip()) != NodeState::Serving;
             // Two connections of one host can both remember an address, and would take it from each other without end.
-            let is_requested = |it: &ChildRecord| {
-                request.ts_r().is_some_and(|ts| it.local_ts.iter().any(|own| overlaps(own, &ts.selectors)))
-            };
-            let is_same_connection = old.children.is_empty() || old.children.iter().any(is_requested);
+            let is_same_connection =
+                request.ts_r().is_none_or(|ts| is_succeeded_by(&old, &ts.selectors, &[]));
             let is_same_device = (is_on_same_path || has_left_node) && is_same_connection;
             let is_taken = |ip| fixed.contains(&ip) || wanted.contains(ip) && is_same_device;
             let is_earlier_tunnel =

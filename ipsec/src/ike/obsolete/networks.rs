@@ -5,7 +5,7 @@
 
 use crate::ike::initiator::gap::overlaps;
 use crate::policy::{Connection, Selector};
-use crate::record::{ChildPhase, IkeRecord};
+use crate::record::{ChildPhase, ChildRecord, IkeRecord};
 
 /// What a Child SA carries.
 #[derive(Clone, Copy)]
@@ -62,6 +62,18 @@ pub(super) fn can_coexist<'a>(
     connection.pools.is_empty()
         && own.clone().next().is_some()
         && !others.any(|other| own.clone().any(|it| it.conflict(other, connection)))
+}
+
+/// Returns true if a login for these networks can be the successor of `old`, and not another connection of its host: they include
+/// those of one of its Child SAs. A client's own side is its inner address, and does not count.
+pub(super) fn is_succeeded_by(old: &IkeRecord, local: &[Selector], remote: &[Selector]) -> bool {
+    let includes =
+        |all: &[Selector], parts: &[Selector]| parts.iter().all(|part| all.iter().any(|it| it.covers(part)));
+    let is_included = |child: &ChildRecord| {
+        includes(local, &child.local_ts)
+            && (!old.inner_addresses.is_empty() || includes(remote, &child.remote_ts))
+    };
+    old.children.is_empty() || old.children.iter().any(is_included)
 }
 
 /// Returns how many IKE SAs of one peer can coexist on `connection`.
