@@ -58,6 +58,17 @@ impl Daemon {
                 .is_none_or(|cluster| cluster.node() == node || takeover::serves(&cluster.state(), node))
     }
 
+    /// Describes the faulty nodes that have not answered, and still own segments. They carry their tunnels without the change.
+    pub(super) fn silent_owners(&self, has_answered: impl Fn(NodeId) -> bool) -> Vec<String> {
+        let judgement = self.peer_monitor.judgement();
+        let is_silent_owner =
+            |node| judgement.faulty.contains_key(&node) && self.must_confirm(node) && !has_answered(node);
+        let owners = self.all_members().into_iter().filter(|member| is_silent_owner(member.id));
+        owners
+            .map(|member| format!("{}: it is faulty and still carries tunnels; drain it", member.name))
+            .collect()
+    }
+
     /// Waits until the live nodes have applied the entry `index`. Returns the nodes that did not respond.
     pub(super) async fn confirm_applied(&self, index: u64) -> ControlResult<Vec<Unanswered>> {
         let (awaited, taken_out): (Vec<_>, Vec<_>) =
@@ -66,13 +77,14 @@ impl Daemon {
         let why = "it is faulty, and owns no segments";
         unanswered
             .extend(taken_out.into_iter().map(|member| Unanswered { node: member.name, why: why.into() }));
+        let mut problems = self.silent_owners(|node| responses.iter().any(|(member, _)| member.id == node));
         let late = responses.into_iter().filter(|(_, applied)| *applied < index);
-        let late: Vec<String> = late.map(|(member, _)| member.name).collect();
-        if late.is_empty() {
+        problems.extend(late.map(|(member, _)| format!("not yet applied by {}", member.name)));
+        if problems.is_empty() {
             return Ok(unanswered);
         }
         Err(UserError::timed_out("the change is committed, but not yet in force on all live nodes")
-            .why(format!("not yet applied by {}", late.join(", ")))
+            .why(problems.join("\n"))
             .hint("pontoon members"))
     }
 }

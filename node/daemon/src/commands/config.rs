@@ -229,13 +229,7 @@ impl Daemon {
                 (_, None) => problems.push(format!("{name}: not confirmed within {timeout:?}")),
             }
         }
-        // A faulty node can keep its tunnels for a while, although it answers no request.
-        let is_silent = |node: &NodeId| !confirmed.contains_key(node) && !late.contains_key(node);
-        let judgement = self.peer_monitor.judgement();
-        for node in awaited().filter(|node| is_silent(node) && judgement.faulty.contains_key(node)) {
-            let name = name_of(&state, node).unwrap_or_default();
-            problems.push(format!("{name}: it is faulty and still carries tunnels; drain it"));
-        }
+        problems.extend(self.silent_owners(|node| confirmed.contains_key(&node) || late.contains_key(&node)));
         let remaining =
             if has_older { self.terminate_elsewhere(&upgraded, &cluster.state(), revision).await } else { 0 };
         if remaining > 0 {
