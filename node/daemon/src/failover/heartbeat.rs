@@ -396,8 +396,8 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         self.sequence
     }
 
-    fn on_large_probe(&mut self, from: NodeId, sequence: Option<u64>) {
-        self.judge.on_large_probe(from, sequence);
+    fn on_large_probe(&mut self, from: NodeId, path: usize, sequence: Option<u64>) {
+        self.judge.on_large_probe(from, path, sequence);
     }
 
     fn on_probe(&mut self, from: NodeId, path: usize, probe: &[u8], now: Millis) -> Option<Vec<u8>> {

@@ -26,7 +26,6 @@ const FIRST_ROUNDS: u64 = 24;
 pub struct Schedule {
     rounds: u64,
     frequent_until: u64,
-    compares_paths: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,11 +35,6 @@ pub struct Due {
 }
 
 impl Schedule {
-    /// Makes the probes of the route's MTU as frequent as the large ones, because only their responses tell paths apart.
-    pub fn compare_paths(&mut self, has_choice: bool) {
-        self.compares_paths = has_choice;
-    }
-
     /// `is_needed` asks for frequent probes, and `fits` says that the last probe of the route's MTU was answered. The link has
     /// room for one probe in `interval` rounds, a power of two. That does not delay the search for a loss.
     pub fn on_round(&mut self, round: u64, is_needed: bool, fits: bool, interval: u64) -> Due {
@@ -54,7 +48,7 @@ impl Schedule {
         let has_room = round.is_multiple_of(interval);
         Due {
             large: (is_new || is_frequent) && has_room || is_regular && !fits,
-            full_size: (is_regular || is_frequent && self.compares_paths) && has_room,
+            full_size: is_regular && has_room,
         }
     }
 }
@@ -63,6 +57,8 @@ impl Schedule {
 pub enum Padded {
     /// Has `LARGE_LEN`, and follows the heartbeat with this number.
     Large(u64),
+    /// Confirms a large probe on one of several paths.
+    Received,
     /// Has the size of the route's MTU, and is answered.
     Request,
     Response,
@@ -72,6 +68,7 @@ impl Padded {
     pub fn encode(self, len: usize) -> Vec<u8> {
         let (tag, number) = match self {
             Padded::Large(number) => (b"L.", number),
+            Padded::Received => (b"L+", 0),
             Padded::Request => (b"L?", 0),
             Padded::Response => (b"L!", 0),
         };
@@ -84,6 +81,7 @@ impl Padded {
         let (tag, rest) = answer.split_first_chunk().filter(|_| answer.len() >= LEN_MIN)?;
         match tag {
             b"L." => Some(Padded::Large(u64::from_be_bytes(*rest.first_chunk()?))),
+            b"L+" => Some(Padded::Received),
             b"L?" => Some(Padded::Request),
             b"L!" => Some(Padded::Response),
             _ => None,
@@ -118,7 +116,7 @@ mod tests {
 
     #[test]
     fn only_a_long_answer_is_a_padded_probe() {
-        for probe in [Padded::Large(260), Padded::Request, Padded::Response] {
+        for probe in [Padded::Large(260), Padded::Received, Padded::Request, Padded::Response] {
             assert_eq!(Padded::decode(&probe.encode(LEN_MIN)), Some(probe));
             assert_eq!(Padded::decode(&probe.encode(LEN_MIN - 1)), None);
         }

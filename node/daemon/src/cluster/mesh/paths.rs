@@ -2,7 +2,8 @@
 //!
 //! Each heartbeat goes to all addresses, and its response returns on the same path. A path is judged only by rounds in
 //! which the peer responded on some path, so a slow, stopped or dead peer causes no switch. All other datagrams use the
-//! *current* path. Probes of the route's MTU are judged in the same way, in rounds of their own.
+//! *current* path. Padded probes are counted in rounds of their own: a path is left if another loses far fewer large ones, or else
+//! if only another carries its route's MTU.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,11 +12,11 @@ use raft::transport::PathState;
 /// The consecutive missed rounds after which a path is left. A single lost datagram must not move the connections.
 const SUSPECT_ROUNDS: u64 = 2;
 
-/// A path loses large frames if it has missed this many of its last 64 probes, and this many more for each that the best has missed.
-const LARGE_MISSES: u32 = 3;
+/// A path loses large frames if it has missed this many of its last 64 large probes, and as many more for each that the best has.
+const LARGE_MISSES: u32 = 5;
 
 /// About a second, so that a few lost probes do not shrink the bundles.
-const LARGE_VALID_ROUNDS: u64 = 4;
+const FULL_SIZE_VALID_ROUNDS: u64 = 4;
 
 /// The time without a response after which a path is reported as down.
 const DOWN_MS: u64 = 500;
@@ -38,12 +39,15 @@ struct Path {
     responded: bool,
     /// Consecutive rounds without a response.
     missed: u64,
-    /// The responses to large probes that no round has counted yet. A late one counts for the next round.
-    large_responses: u8,
+    /// The same two for the probes of the route's MTU.
+    full_size_responded: bool,
+    full_size_missed: u64,
+    /// The rounds of those probes for which the last response to one remains valid.
+    full_size_valid_for: u64,
+    /// The confirmations of large probes that no round has counted yet. A late one counts for the next round.
+    large_received: u8,
     /// A bit for each round of large probes, from the latest, which is set if the path has missed it.
     large_missed: u64,
-    /// The rounds of large probes for which the last response to one remains valid.
-    large_valid_for: u64,
     /// Rounds since the path was last not `Up`.
     good: u64,
 }
@@ -56,16 +60,14 @@ impl PathSelector {
             state: PathState::Up,
             responded: false,
             missed: 0,
-            large_responses: 0,
+            full_size_responded: false,
+            full_size_missed: 0,
+            full_size_valid_for: 0,
+            large_received: 0,
             large_missed: 0,
-            large_valid_for: 0,
             good: 0,
         };
         PathSelector { paths: addresses.iter().map(path).collect(), current: 0, probe_ms }
-    }
-
-    pub fn has_choice(&self) -> bool {
-        self.paths.len() > 1
     }
 
     /// Returns the index of the current path.
@@ -82,34 +84,56 @@ impl PathSelector {
         self.paths.iter_mut().filter(|path| path.address == from).for_each(|path| path.responded = true);
     }
 
-    pub fn on_large_response(&mut self, from: SocketAddr) {
+    pub fn on_full_size_response(&mut self, from: SocketAddr) {
         for path in self.paths.iter_mut().filter(|path| path.address == from) {
-            path.large_responses = (path.large_responses + 1).min(2);
-            path.large_valid_for = LARGE_VALID_ROUNDS;
+            (path.full_size_responded, path.full_size_valid_for) = (true, FULL_SIZE_VALID_ROUNDS);
         }
     }
 
-    /// Returns whether any path has answered the last large probes.
-    pub fn has_large_response(&self) -> bool {
-        self.paths.iter().any(|path| path.large_responses > 0)
+    /// Returns whether any path has answered the last probes of the route's MTU.
+    pub fn has_full_size_response(&self) -> bool {
+        self.paths.iter().any(|path| path.full_size_responded)
     }
 
     /// Returns whether the current path has recently carried a probe of its route's MTU.
-    pub fn carries_large(&self) -> bool {
-        self.paths.get(self.current).is_some_and(|path| path.large_valid_for > 0)
+    pub fn carries_full_size(&self) -> bool {
+        self.paths.get(self.current).is_some_and(|path| path.full_size_valid_for > 0)
     }
 
-    /// Evaluates the responses to the last large probes.
-    pub fn end_large_round(&mut self) {
-        self.paths.iter_mut().for_each(|path| path.large_valid_for = path.large_valid_for.saturating_sub(1));
-        if self.has_large_response() {
+    /// Evaluates the responses to the last probes of the route's MTU.
+    pub fn end_full_size_round(&mut self) {
+        self.paths
+            .iter_mut()
+            .for_each(|path| path.full_size_valid_for = path.full_size_valid_for.saturating_sub(1));
+        if self.has_full_size_response() {
             for path in &mut self.paths {
-                // A path that misses small probes too is left for that, and need not prove more to return.
-                let is_missed = path.large_responses == 0 && path.missed == 0;
-                path.large_missed = path.large_missed << 1 | u64::from(is_missed);
-                path.large_responses = path.large_responses.saturating_sub(1);
+                path.full_size_missed =
+                    if std::mem::take(&mut path.full_size_responded) { 0 } else { path.full_size_missed + 1 };
             }
         }
+    }
+
+    pub fn on_large_received(&mut self, from: SocketAddr) {
+        for path in self.paths.iter_mut().filter(|path| path.address == from) {
+            path.large_received = (path.large_received + 1).min(2);
+        }
+    }
+
+    /// Evaluates the confirmations of the last large probes.
+    pub fn end_large_round(&mut self) {
+        if self.paths.iter().any(|path| path.large_received > 0) {
+            for path in &mut self.paths {
+                // A path that misses small probes too is left for that, and need not prove more to return.
+                let is_missed = path.large_received == 0 && path.missed == 0;
+                path.large_missed = path.large_missed << 1 | u64::from(is_missed);
+                path.large_received = path.large_received.saturating_sub(1);
+            }
+        }
+    }
+
+    /// Returns whether a path has missed large probes, so that only more of them can show its repair.
+    pub fn has_missed_large(&self) -> bool {
+        self.paths.iter().any(|path| path.large_missed.count_ones() >= LARGE_MISSES)
     }
 
     /// Ends a round and chooses the current path. Calls `on_change` for each path whose state changes, with the old and
@@ -119,17 +143,17 @@ impl PathSelector {
         let Some(fewest) = responding.clone().map(|(_, path)| path.large_missed.count_ones()).min() else {
             return;
         };
-        let loses_large = |path: &Path| {
-            u64::from(path.large_missed.trailing_ones()) >= SUSPECT_ROUNDS
-                || path.large_missed.count_ones() >= LARGE_MISSES * (fewest + 1)
+        let defects = |path: &Path| {
+            let loses_large = path.large_missed.count_ones() >= LARGE_MISSES * (fewest + 1);
+            (loses_large, path.full_size_missed >= SUSPECT_ROUNDS)
         };
-        let Some((responding, best)) = responding.min_by_key(|(_, path)| loses_large(path)) else { return };
-        // A path without large frames is better than none.
-        let needs_large = !loses_large(best);
+        let Some((responding, best)) = responding.min_by_key(|(_, path)| defects(path)) else { return };
+        // A path with defects is better than none.
+        let least = defects(best);
         for path in &mut self.paths {
             path.missed = if std::mem::take(&mut path.responded) { 0 } else { path.missed + 1 };
             let state = match path.missed {
-                _ if needs_large && loses_large(path) => PathState::Down,
+                _ if defects(path) > least => PathState::Down,
                 ..SUSPECT_ROUNDS => PathState::Up,
                 missed if missed * self.probe_ms < DOWN_MS => PathState::Suspect,
                 _ => PathState::Down,
@@ -210,13 +234,13 @@ mod tests {
             ("the second fails", &[0], &[], 0),
         ] {
             for _ in 0..10 {
-                large.iter().for_each(|&path: &usize| selector.on_large_response(addresses[path]));
-                selector.end_large_round();
+                large.iter().for_each(|&path: &usize| selector.on_full_size_response(addresses[path]));
+                selector.end_full_size_round();
                 small.iter().for_each(|&path: &usize| selector.on_response(addresses[path]));
                 selector.end_round(|_, _, _| {});
             }
             assert_eq!(
-                (selector.current(), selector.carries_large()),
+                (selector.current(), selector.carries_full_size()),
                 (current, !large.is_empty()),
                 "{what}"
             );
@@ -224,23 +248,26 @@ mod tests {
     }
 
     #[test]
-    fn path_that_loses_more_large_frames_than_another_is_left_for_good() {
+    fn path_that_loses_far_more_large_frames_than_another_is_left_for_good() {
         let addresses = ["10.1.0.2:1", "10.2.0.2:1"].map(|address| address.parse().unwrap());
         // Each path loses one large probe in this many.
-        for (one_in, expected) in [([7, u64::MAX], 1), ([7, 9], 0), ([50, u64::MAX], 0)] {
+        for (one_in, expected) in [([7, u64::MAX], 1), ([1, u64::MAX], 1), ([7, 9], 0), ([25, u64::MAX], 0)] {
             let mut selector = PathSelector::new(&addresses, 15);
             for round in 1..3_000 {
                 for (address, one_in) in addresses.into_iter().zip(one_in) {
                     selector.on_response(address);
                     if round % 4 == 0 && round / 4 % one_in != 0 {
-                        selector.on_large_response(address);
+                        selector.on_large_received(address);
                     }
                 }
                 if round % 4 == 0 {
                     selector.end_large_round();
+                    // The second path does not carry its MTU, which matters less.
+                    selector.on_full_size_response(addresses[0]);
+                    selector.end_full_size_round();
                 }
                 selector.end_round(|_, _, _| {});
-                assert!(round < 100 || selector.current() == expected, "{one_in:?} in round {round}");
+                assert!(round < 160 || selector.current() == expected, "{one_in:?} in round {round}");
             }
         }
     }

@@ -93,7 +93,7 @@ pub trait HeartbeatHandler: Send {
     }
 
     /// Records a large probe. One of the route's MTU has no number.
-    fn on_large_probe(&mut self, _from: NodeId, _number: Option<u64>) {}
+    fn on_large_probe(&mut self, _from: NodeId, _path: usize, _number: Option<u64>) {}
 
     /// Records that a valid frame of any kind arrived from `from`.
     fn on_frame(&mut self, from: NodeId, now: Millis);
@@ -345,16 +345,18 @@ impl MeshLoop {
         else {
             return Due::default();
         };
-        let is_needed = self.heartbeat.needs_frequent_large_probes(node);
+        let is_needed = self.heartbeat.needs_frequent_large_probes(node) || selector.has_missed_large();
         let interval = self.heartbeat.large_probe_interval(node);
         let schedule = self.schedules.entry(node).or_default();
-        schedule.compare_paths(selector.has_choice());
-        schedule.on_round(round, is_needed, selector.has_large_response(), interval)
+        schedule.on_round(round, is_needed, selector.has_full_size_response(), interval)
     }
 
     fn send_padded_probes(&mut self, node: NodeId, peer: &Peer, due: Due) {
-        if due.full_size {
+        if due.large {
             self.selectors.get_mut(&node).into_iter().for_each(PathSelector::end_large_round);
+        }
+        if due.full_size {
+            self.selectors.get_mut(&node).into_iter().for_each(PathSelector::end_full_size_round);
         }
         for path in (0..peer.addresses.len()).filter_map(|index| peer.path_at(index)) {
             let large = due
@@ -449,22 +451,35 @@ impl MeshLoop {
                     {
                         // An older release returns no probes of that size.
                         let fits = !self.heartbeat.wants_large_probes(from)
-                            || self.selectors.get(&from).is_some_and(PathSelector::carries_large);
+                            || self.selectors.get(&from).is_some_and(PathSelector::carries_full_size);
                         let len = if fits { len } else { len.min(padded::LARGE_LEN) };
                         peer.allow_bundles(len, now.after(ACCEPTED_MS));
                     }
                 }
                 Kind::Answer if let Some(padded) = Padded::decode(&arena[text.clone()]) => match padded {
-                    Padded::Large(number) => self.heartbeat.on_large_probe(from, Some(number)),
+                    Padded::Large(number) => {
+                        self.heartbeat.on_large_probe(from, path, Some(number));
+                        if addresses.len() > 1 || self.endpoints.len() > 1 {
+                            large_answers.push((
+                                from,
+                                datagram.peer,
+                                Padded::Received.encode(padded::LEN_MIN),
+                            ));
+                        }
+                    }
+                    Padded::Received => {
+                        let selector = self.selectors.get_mut(&from);
+                        selector.into_iter().for_each(|it| it.on_large_received(datagram.peer));
+                    }
                     Padded::Request => {
-                        self.heartbeat.on_large_probe(from, None);
+                        self.heartbeat.on_large_probe(from, path, None);
                         // The connections on a path need both of its directions.
                         let len = if addresses.len() > 1 { text.len() } else { padded::LEN_MIN };
                         large_answers.push((from, datagram.peer, Padded::Response.encode(len)));
                     }
                     Padded::Response => {
                         let selector = self.selectors.get_mut(&from);
-                        selector.into_iter().for_each(|it| it.on_large_response(datagram.peer));
+                        selector.into_iter().for_each(|it| it.on_full_size_response(datagram.peer));
                     }
                 },
                 Kind::Answer if let Some(id) = resend::acknowledged(&arena[text.clone()]) => {

@@ -36,20 +36,27 @@ pub struct Link {
     sent: u32,
     /// For each path, a bit for each probe up to the newest, which is the lowest one. It is set if the probe is missing.
     missing: [u128; PATHS_MAX],
-    /// The same for the probes that have arrived without their large one, and for those that met a saturated device.
-    large_missing: u128,
+    /// The same for the probes that met a saturated device.
     excused: u128,
-    /// The number of the last large probe.
-    last_large: u64,
-    /// The number of the last one that was announced, and how many have arrived since one was lost.
+    large: [LargeProbes; PATHS_MAX],
+    /// The number of the last large probe that was announced.
     last_announced: u64,
-    large_in_a_row: u32,
     /// The rounds in which the last probe and the last response arrived.
     heard_at: Option<u64>,
     answered_at: Option<u64>,
     /// The probes since the last large one, and how many of them followed the announcement of another.
     probes_without_large: u64,
     large_overdue_by: Option<u32>,
+}
+
+/// The large probes on one path.
+#[derive(Debug, Default)]
+struct LargeProbes {
+    /// Like `Link::missing`, for those that were announced.
+    missing: u128,
+    /// The number of the last one, and how many have arrived since one was lost.
+    last: u64,
+    in_a_row: u32,
 }
 
 impl Link {
@@ -66,7 +73,7 @@ impl Link {
         if sequence > newest {
             let skipped = !u128::MAX.unbounded_shl(distance);
             self.missing = self.missing.map(|missing| missing.unbounded_shl(distance) | skipped);
-            self.large_missing = self.large_missing.unbounded_shl(distance);
+            self.large.iter_mut().for_each(|large| large.missing = large.missing.unbounded_shl(distance));
             self.excused = self.excused.unbounded_shl(distance);
             self.newest = Some(probe);
             self.sent = self.sent.saturating_add(distance);
@@ -83,21 +90,24 @@ impl Link {
         if !is_newest || sequence == self.last_announced {
             return;
         }
-        let has_arrived = self.last_large >= std::mem::replace(&mut self.last_announced, sequence);
-        self.large_in_a_row = if has_arrived { self.large_in_a_row.saturating_add(1) } else { 0 };
-        if sequence != self.last_large {
-            self.large_missing |= 1;
+        let previous = std::mem::replace(&mut self.last_announced, sequence);
+        if self.large.iter().all(|large| large.last != sequence) {
             self.large_overdue_by.get_or_insert(0);
+        }
+        for large in &mut self.large {
+            large.in_a_row = if large.last >= previous { large.in_a_row.saturating_add(1) } else { 0 };
+            large.missing |= u128::from(large.last != sequence);
         }
     }
 
-    pub fn on_large_probe(&mut self, sequence: Option<u64>) {
+    pub fn on_large_probe(&mut self, path: usize, sequence: Option<u64>) {
         self.probes_without_large = 0;
         self.large_overdue_by = None;
         let Some(sequence) = sequence else { return };
-        self.last_large = sequence;
+        let large = &mut self.large[path % PATHS_MAX];
+        large.last = sequence;
         if let Some(age) = self.newest.and_then(|(_, newest)| newest.checked_sub(sequence)) {
-            self.large_missing &= !1u128.unbounded_shl(u32::try_from(age).unwrap_or(u32::MAX));
+            large.missing &= !1u128.unbounded_shl(u32::try_from(age).unwrap_or(u32::MAX));
         }
     }
 
@@ -111,7 +121,7 @@ impl Link {
     }
 
     pub fn carries_all_large(&self) -> bool {
-        self.large_in_a_row >= LARGE_IN_A_ROW
+        self.large.iter().any(|large| large.in_a_row >= LARGE_IN_A_ROW)
     }
 
     pub fn is_heard(&self, round: u64) -> bool {
@@ -125,11 +135,13 @@ impl Link {
         }
         // Everything but the probes takes one path, so the best one counts.
         let missing = self.missing.into_iter().min_by_key(|it| it.count_ones()).unwrap_or(0);
+        let large_missing =
+            self.large.iter().map(|large| large.missing).min_by_key(|it| (it >> 1).count_ones()).unwrap_or(0);
         // The large probe of the newest round may be on its way.
-        let has_lost_none = missing == 0 && self.large_missing <= 1;
+        let has_lost_none = missing == 0 && large_missing <= 1;
         let is_measured = self.sent >= if has_lost_none { FIRST_PROBES } else { LOSSY.1 + REORDERED };
         let small = missing >> REORDERED;
-        let (large, counted) = (self.large_missing >> REORDERED, !self.excused >> REORDERED);
+        let (large, counted) = (large_missing >> REORDERED, !self.excused >> REORDERED);
         // A run of missing probes counts twice at most: a burst is the lease's concern.
         let losses = small & !(small >> 1 & small >> 2);
         let recent_losses = (losses & counted & !(u128::MAX << LOSSY.1)).count_ones();
@@ -190,7 +202,7 @@ mod tests {
                     }
                 }
                 if let Some(sequence) = large(round).filter(|it| it.is_multiple_of(LARGE_ROUNDS)) {
-                    link.on_large_probe(Some(sequence));
+                    link.on_large_probe(0, Some(sequence));
                 }
             }
             assert_eq!(link.symptoms(200), expected[0], "{what}");
@@ -222,7 +234,7 @@ mod tests {
                 link.on_response(*round);
                 link.expect_large_probe(*round);
                 if Some(*round) != lost_large {
-                    link.on_large_probe(Some(*round));
+                    link.on_large_probe(0, Some(*round));
                 }
                 link.symptoms(*round) == Symptoms::NONE
             };
@@ -233,14 +245,23 @@ mod tests {
     #[test]
     fn link_is_as_lossy_as_its_best_path() {
         for (second_loses, is_lossy) in [(true, true), (false, false)] {
-            let mut link = Link::default();
+            let (mut link, mut of_large) = (Link::default(), Link::default());
             for round in 0..200 {
                 let arrivals = [round % 4 != 0, round % 4 != 1 || !second_loses];
                 for path in (0..2).filter(|path| arrivals[*path]) {
                     link.on_probe(path, (Incarnation(1), round), round);
                 }
+                of_large.on_probe(0, (Incarnation(1), round), round);
+                if round % LARGE_ROUNDS == 0 {
+                    of_large.expect_large_probe(round);
+                    let arrivals = [round % 16 != 0, round % 16 != 4 || !second_loses];
+                    (0..2)
+                        .filter(|path| arrivals[*path])
+                        .for_each(|path| of_large.on_large_probe(path, Some(round)));
+                }
             }
             assert_eq!(link.symptoms(200).any(Symptoms::LOSS_IN), is_lossy);
+            assert_eq!(of_large.symptoms(200).any(Symptoms::LARGE_UDP_IN), is_lossy);
         }
     }
 }

@@ -169,8 +169,8 @@ impl Judge {
         self.peers.entry(from).or_default().on_probe(path, probe, growth_ms, self.round);
     }
 
-    pub fn on_large_probe(&mut self, from: NodeId, sequence: Option<u64>) {
-        self.peers.entry(from).or_default().link.on_large_probe(sequence);
+    pub fn on_large_probe(&mut self, from: NodeId, path: usize, sequence: Option<u64>) {
+        self.peers.entry(from).or_default().link.on_large_probe(path, sequence);
     }
 
     pub fn on_response(&mut self, from: NodeId) {

@@ -94,7 +94,7 @@ impl Judges {
             let receiver = self.judges.get_mut(&to).unwrap();
             receiver.on_probe(from, 0, probe, 0);
             if !has(Large(from, to)) && !has(Paced(from, to)) {
-                receiver.on_large_probe(from, Some(self.round));
+                receiver.on_large_probe(from, 0, Some(self.round));
             }
             if !has(Udp(to, from)) {
                 self.judges.get_mut(&from).unwrap().on_response(to);
