@@ -73,7 +73,7 @@ pub struct Judgement {
     pub is_saturated: bool,
     /// What it finds wrong with the links to running peers, once it has lasted.
     pub lasting: BTreeMap<NodeId, Symptoms>,
-    /// The links to the leader and to its working voters are proven.
+    /// The links to the leader and to its working voters are proven, and no takeover is about to begin.
     pub is_connected: bool,
     /// One of those links that fails.
     pub blocked: Option<(NodeId, Symptoms)>,
@@ -135,6 +135,8 @@ pub struct Judge {
 #[derive(Debug, Default)]
 struct Blame {
     finding: Finding,
+    /// The rounds since the first one.
+    rounds: u64,
     observer: NodeId,
     symptoms: Symptoms,
 }
@@ -252,7 +254,12 @@ impl Judge {
         let mut faults = peers.clone().map(|(node, peer)| (node, peer.measured().only(Symptoms::LINK)));
         judgement.blocked = faults.find(|(_, symptoms)| *symptoms != Symptoms::NONE);
         let knows_leader = has_report || !self.takes_reports(leader);
-        judgement.is_connected = knows_leader && peers.all(|(_, peer)| peer.is_link_proven());
+        // After a change of the voters, a takeover must wait for the longest lease. So one that is about to begin goes first.
+        let serves = |node: &NodeId| evidence.reports.get(node).is_none_or(|report| !report.serves_nothing);
+        let awaits_takeover =
+            self.blames.iter().any(|(node, blame)| blame.rounds < 2 * PROOF_ROUNDS && serves(node));
+        judgement.is_connected =
+            knows_leader && !awaits_takeover && peers.all(|(_, peer)| peer.is_link_proven());
     }
 
     fn blame(
@@ -265,6 +272,7 @@ impl Judge {
         let accused = comparison.into_iter().flat_map(|it| it.accused.keys());
         accused.for_each(|node| _ = self.blames.entry(*node).or_default());
         for (&node, blame) in &mut self.blames {
+            blame.rounds += 1;
             let found = comparison.and_then(|it| Some((it.best, *it.accused.get(&node)?)));
             // The takeover from a peer that is down does not wait for this. A fault from before outlasts its restart.
             let is_down = node != self.me && found.is_some_and(|(_, symptoms)| symptoms.any(Symptoms::DOWN));

@@ -239,6 +239,13 @@ fn promotion_needs_links_to_the_leader_and_its_working_voters() {
 }
 
 #[test]
+fn promotion_waits_for_a_takeover_but_not_for_long() {
+    let mut judges = Judges::new(false);
+    let mut is_connected = |rounds| judges.run(rounds, &[Tcp(B, C), Tcp(B, A), Serving(B)])[&C].is_connected;
+    assert_eq!([PROOF_ROUNDS, 2 * PROOF_ROUNDS].map(&mut is_connected), [false, true]);
+}
+
+#[test]
 fn new_link_is_proven_early_without_loss_late_with_some_and_never_with_much() {
     for (defects, expected) in [
         (&[][..], [false, true, true]),
