@@ -16,6 +16,8 @@ scenarios! {
     "paths::restart" => restart,
     /// connections that one path refuses do not make a running node count as gone
     "paths::refused" => refused,
+    /// the first path of a witness loses large frames: it is left, and the witness still lets a gateway take over
+    "paths::witness" => witness,
 }
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -69,6 +71,23 @@ fn lose_each_path(env: &TestEnv, spec: ClusterSpec) -> Result<Duration> {
     drop(probe);
     check.finish(env, &fixture, Allowed { new_sas: true, ..Allowed::default() })?;
     Ok(longest)
+}
+
+fn witness(env: &TestEnv) -> Result {
+    let spec = ClusterSpec { second_path: true, witness: true, ..ClusterSpec::relaxed() };
+    let mut fixture = ClusterFixture::connected(env, spec)?;
+    let [first, _, witness] = edges(&fixture.cluster)?;
+    let cluster = &mut fixture.cluster;
+    for direction in ["iifname", "oifname"] {
+        cluster
+            .fabric
+            .add_rule(&format!("{direction} {} meta length > 600 drop", LinkPath::First.port(witness)))?;
+    }
+    let address = format!("{witness} at {}:7400", LinkPath::First.address(witness));
+    cluster.node(first).wait_health("path-down", Some(&address), TIMEOUT)?;
+    wait_spare(cluster, 1)?;
+    cluster.fail_over(first)?;
+    fixture.ping()
 }
 
 fn restart(env: &TestEnv) -> Result {

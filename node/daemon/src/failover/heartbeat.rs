@@ -376,6 +376,10 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         .encode()
     }
 
+    fn takes_padded_probes(&self, to: NodeId) -> bool {
+        self.judge.takes_reports(to)
+    }
+
     fn wants_large_probes(&self, to: NodeId) -> bool {
         let state = self.source.state();
         let may_relay = ![self.parts.me, to].into_iter().any(|node| state.members().is_witness(node));

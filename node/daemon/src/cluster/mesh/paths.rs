@@ -12,7 +12,7 @@ use raft::transport::PathState;
 /// The consecutive missed rounds after which a path is left. A single lost datagram must not move the connections.
 const SUSPECT_ROUNDS: u64 = 2;
 
-/// A path loses large frames if it has missed this many of its last 64 large probes, and as many more for each that the best has.
+/// A path loses large frames if it has missed this many of its last 64 large probes, and two more for each that the best has.
 const LARGE_MISSES: u32 = 5;
 
 /// About a second, so that a few lost probes do not shrink the bundles.
@@ -68,6 +68,10 @@ impl PathSelector {
             good: 0,
         };
         PathSelector { paths: addresses.iter().map(path).collect(), current: 0, probe_ms }
+    }
+
+    pub fn has_choice(&self) -> bool {
+        self.paths.len() > 1
     }
 
     /// Returns the index of the current path.
@@ -140,16 +144,15 @@ impl PathSelector {
     /// the new state.
     pub fn end_round(&mut self, mut on_change: impl FnMut(SocketAddr, PathState, PathState)) {
         let responding = self.paths.iter().enumerate().filter(|(_, path)| path.responded);
-        let Some(fewest) = responding.clone().map(|(_, path)| path.large_missed.count_ones()).min() else {
-            return;
-        };
+        let usable = self.paths.iter().filter(|path| path.responded || path.missed + 1 < SUSPECT_ROUNDS);
+        let fewest = usable.clone().map(|path| path.large_missed.count_ones()).min().unwrap_or(0);
         let defects = |path: &Path| {
-            let loses_large = path.large_missed.count_ones() >= LARGE_MISSES * (fewest + 1);
+            let loses_large = path.large_missed.count_ones() >= LARGE_MISSES + 2 * fewest;
             (loses_large, path.full_size_missed >= SUSPECT_ROUNDS)
         };
-        let Some((responding, best)) = responding.min_by_key(|(_, path)| defects(path)) else { return };
+        let Some((responding, _)) = responding.min_by_key(|(_, path)| defects(path)) else { return };
         // A path with defects is better than none.
-        let least = defects(best);
+        let least = usable.map(defects).min().unwrap_or_default();
         for path in &mut self.paths {
             path.missed = if std::mem::take(&mut path.responded) { 0 } else { path.missed + 1 };
             let state = match path.missed {
@@ -164,7 +167,8 @@ impl PathSelector {
             }
         }
         if self.paths[self.current].state != PathState::Up {
-            self.current = responding;
+            self.current =
+                self.paths.iter().position(|path| path.state == PathState::Up).unwrap_or(responding);
         }
         let is_stable = |path: &Path| path.good * self.probe_ms >= RETURN_MS;
         self.current = self.paths[..self.current].iter().position(is_stable).unwrap_or(self.current);
@@ -251,7 +255,9 @@ mod tests {
     fn path_that_loses_far_more_large_frames_than_another_is_left_for_good() {
         let addresses = ["10.1.0.2:1", "10.2.0.2:1"].map(|address| address.parse().unwrap());
         // Each path loses one large probe in this many.
-        for (one_in, expected) in [([7, u64::MAX], 1), ([1, u64::MAX], 1), ([7, 9], 0), ([25, u64::MAX], 0)] {
+        for (one_in, expected) in
+            [([7, u64::MAX], 1), ([1, u64::MAX], 1), ([3, 20], 1), ([7, 9], 0), ([25, u64::MAX], 0)]
+        {
             let mut selector = PathSelector::new(&addresses, 15);
             for round in 1..3_000 {
                 for (address, one_in) in addresses.into_iter().zip(one_in) {

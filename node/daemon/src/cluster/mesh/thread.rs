@@ -72,7 +72,12 @@ pub trait HeartbeatHandler: Send {
 
     fn on_response(&mut self, from: NodeId, answer: &[u8], now: Millis);
 
-    /// Returns whether `to` understands large probes, and needs them.
+    /// Returns whether `to` understands padded probes.
+    fn takes_padded_probes(&self, _to: NodeId) -> bool {
+        false
+    }
+
+    /// Returns whether it needs the large ones too, because packets may be relayed on that link.
     fn wants_large_probes(&self, _to: NodeId) -> bool {
         false
     }
@@ -341,14 +346,16 @@ impl MeshLoop {
     }
 
     fn padded_probes_due(&mut self, node: NodeId, round: u64) -> Due {
-        let Some(selector) = self.selectors.get(&node).filter(|_| self.heartbeat.wants_large_probes(node))
-        else {
-            return Due::default();
-        };
+        let wants_large = self.heartbeat.wants_large_probes(node);
+        // The link to a witness relays nothing, but its connections too must avoid a path that loses large frames.
+        let is_probed =
+            |it: &&PathSelector| wants_large || it.has_choice() && self.heartbeat.takes_padded_probes(node);
+        let Some(selector) = self.selectors.get(&node).filter(is_probed) else { return Due::default() };
         let is_needed = self.heartbeat.needs_frequent_large_probes(node) || selector.has_missed_large();
         let interval = self.heartbeat.large_probe_interval(node);
         let schedule = self.schedules.entry(node).or_default();
-        schedule.on_round(round, is_needed, selector.has_full_size_response(), interval)
+        let due = schedule.on_round(round, is_needed, selector.has_full_size_response(), interval);
+        Due { large: due.large && wants_large, ..due }
     }
 
     fn send_padded_probes(&mut self, node: NodeId, peer: &Peer, due: Due) {
