@@ -167,6 +167,10 @@ impl World {
         if outage_ms > bound_ms {
             return Err(format!("{} after {outage_ms} ms", failure.what));
         }
+        // A node that joins over a faulty link may have been promoted just now.
+        if case.operation == Operation::Join {
+            self.run_until(BOUND_MS, |world| world.check_only_one_is_out(victim, affected, drained).is_ok());
+        }
         self.check_only_one_is_out(victim, affected, drained)?;
         Ok(if is_own { 0 } else { outage_ms })
     }
