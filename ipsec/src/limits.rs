@@ -57,6 +57,10 @@ pub mod login {
     pub const ENDED_PER_IDENTITY: usize = 16;
     /// The IKE SAs of an identity that a login compares, besides those that it must close.
     pub const COMPARED_MAX: usize = 128;
+    /// The duplicates that `unique = "replace"` can leave on purpose: those of a site that reopens its IKE SAs, and ours.
+    pub const DUPLICATES_MAX: usize = super::REOPENED_MAX + 1;
+    /// The age up to which a new owner counts a login again. It exceeds the longest login, and spares a takeover the others.
+    pub const RECOUNTED_MS: u64 = 10 * 60_000;
 }
 
 /// Live Child SAs under one IKE SA.

@@ -12,22 +12,15 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::login::{has_overtaken, is_on_same_path};
 use super::networks::{coexisting_max, is_succeeded_by};
+use super::{has_overtaken, is_on_same_path};
 use crate::ike::diagnosis::{Cause, Failure};
 use crate::ike::terminate::closing_steps;
 use crate::ike::{Action, Context, Endpoint};
-use crate::limits::REOPENED_MAX;
-use crate::limits::login::{COMPARED_MAX, ENDED_PER_IDENTITY};
+use crate::limits::login::{COMPARED_MAX, DUPLICATES_MAX, RECOUNTED_MS};
 use crate::policy::Unique;
 use crate::record::{CloseReason, IkeRecord, Phase, Step};
 use crate::types::Spi;
-
-/// The duplicates that `unique = "replace"` can leave on purpose: those of a site that reopens its IKE SAs, and ours.
-const DUPLICATES_MAX: usize = REOPENED_MAX + 1;
-
-/// The age up to which a new owner counts a login again. It exceeds the longest login, and spares a takeover the others.
-const RECOUNTED_MS: u64 = 10 * 60_000;
 
 /// Asks how long the peers of the IKE SAs `others` have been silent, on behalf of the new IKE SA `spi`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,10 +61,6 @@ impl Count {
             _ if has_requested_child && record.is_empty() => Count::Refused,
             _ => Count::Due,
         }
-    }
-
-    pub fn is_done(&self) -> bool {
-        matches!(self, Count::Done)
     }
 
     pub fn is_due(&self) -> bool {
@@ -151,18 +140,14 @@ impl Endpoint {
         all.sort_by_key(|it| (class(it), Reverse(silence_ms(it)), it.established_at));
         all.truncate(excess);
 
-        let mut steps = Vec::from_iter(
-            ctx.view.can_require_logins().then(|| Step::RequireLogins(ctx.view.logins(record))),
-        );
+        let guard = ctx.view.can_require_logins().then(|| Step::RequireLogins(ctx.view.logins(record)));
+        let mut steps = Vec::from_iter(guard);
         if let Some(at) = all.iter().position(|it| it.spi == record.spi) {
             all.truncate(at + 1);
             steps.extend(closing_steps(record, CloseReason::Superseded));
         }
-        steps.extend(
-            all.iter()
-                .filter(|it| it.spi != record.spi)
-                .map(|it| Step::Supersede { spi: it.spi, silently: false }),
-        );
+        let others = all.iter().filter(|it| it.spi != record.spi);
+        steps.extend(others.map(|it| Step::Supersede { spi: it.spi, silently: false }));
         let reason =
             Cause::TunnelLimit.because("replaced by a newer login, because the identity has too many");
         let closed = all.iter().filter(|it| it.phase == Phase::Established);
@@ -178,26 +163,6 @@ pub(in crate::ike) fn logins_max(record: &IkeRecord, ctx: &Context<'_>) -> Optio
     let configured = (connection.max_tunnels > 0).then_some(connection.max_tunnels);
     let implied = (connection.unique == Unique::Replace).then(|| coexisting_max(connection) + DUPLICATES_MAX);
     configured.into_iter().chain(implied).min().filter(|_| !connection.is_unverified(&record.peer_id))
-}
-
-/// Returns the steps that clean up those of `sas` that have ended but are not removed yet, if the logins of `new` are limited.
-/// They would accumulate with repeated logins. Also returns those whose addresses this frees.
-pub(super) fn clean_up(
-    new: &IkeRecord,
-    sas: &[Arc<IkeRecord>],
-    ctx: &Context<'_>,
-) -> (Vec<Step>, Vec<Arc<IkeRecord>>) {
-    let Some(limit) = logins_max(new, ctx) else { return Default::default() };
-    let has_ended = |it: &&Arc<IkeRecord>| matches!(it.phase, Phase::Closing { .. } | Phase::Replaced { .. });
-    let mut ended: Vec<_> = sas.iter().filter(has_ended).cloned().collect();
-    ended.sort_by_key(|it| Reverse(it.established_at));
-    let step = |(position, old): (usize, &Arc<IkeRecord>)| {
-        let silently = position >= limit + ENDED_PER_IDENTITY;
-        (silently || !old.inner_addresses.is_empty()).then_some(Step::Supersede { spi: old.spi, silently })
-    };
-    let steps = ended.iter().enumerate().filter_map(step).collect();
-    ended.retain(|it| !it.inner_addresses.is_empty());
-    (steps, ended)
 }
 
 /// Returns other logins of the identity of `record`, and how many must end. Of very many, it returns enough to choose from.

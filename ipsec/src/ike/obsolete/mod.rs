@@ -17,7 +17,10 @@ pub(super) mod simultaneous;
 #[cfg(test)]
 mod tests;
 
-use crate::policy::Unique;
+use super::Context;
+use crate::limits::{REOPEN_MS, SIMULTANEOUS_START_MS};
+use crate::policy::{Connection, Unique};
+use crate::record::{IkeRecord, Side};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
@@ -64,4 +67,36 @@ fn verdict(unique: Unique, facts: Facts) -> Verdict {
     } else {
         Verdict::Keep
     }
+}
+
+impl Facts {
+    /// Returns the facts that depend on neither the request of the login `new` nor its result.
+    fn between(old: &IkeRecord, new: &IkeRecord, connection: &Connection, ctx: &Context<'_>) -> Facts {
+        let is_site = connection.pools.is_empty();
+        let is_at_same_address = old.path.peer.ip() == new.path.peer.ip();
+        let is_new = ctx.utc.since(old.established_at) < SIMULTANEOUS_START_MS;
+        let is_earlier_tunnel =
+            old.initiator == Side::Peer && !old.children.is_empty() && !has_overtaken(old, new, ctx);
+        Facts {
+            is_site,
+            is_simultaneous: old.initiator == Side::Us && old.inner_addresses.is_empty() && is_new,
+            is_reopened: is_site && is_earlier_tunnel && is_at_same_address && is_recent(old, ctx),
+            is_at_same_address,
+            is_on_same_path: is_on_same_path(old, new),
+            ..Facts::default()
+        }
+    }
+}
+
+/// Returns true if `other` was established after `attempt` started. A timestamp in the future is a clock error and is ignored.
+fn has_overtaken(other: &IkeRecord, attempt: &IkeRecord, ctx: &Context<'_>) -> bool {
+    attempt.established_at < other.established_at && other.established_at <= ctx.utc
+}
+
+fn is_on_same_path(old: &IkeRecord, new: &IkeRecord) -> bool {
+    [old.path, old.ike_path()].iter().any(|it| (it.local, it.peer) == (new.path.local, new.path.peer))
+}
+
+fn is_recent(record: &IkeRecord, ctx: &Context<'_>) -> bool {
+    ctx.utc.since(record.established_at) < REOPEN_MS
 }

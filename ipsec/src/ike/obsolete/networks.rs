@@ -7,39 +7,30 @@ use crate::ike::initiator::gap::overlaps;
 use crate::policy::{Connection, Selector};
 use crate::record::{ChildPhase, ChildRecord, IkeRecord};
 
-/// What a Child SA carries.
-#[derive(Clone, Copy)]
-pub(super) struct Networks<'a> {
-    /// The name of the configured child.
-    pub child: &'a str,
-    pub local: &'a [Selector],
-    pub remote: &'a [Selector],
+/// Returns true if `record` may stay beside `other`, an IKE SA of the same peer.
+pub(super) fn can_coexist(connection: &Connection, record: &IkeRecord, other: &IkeRecord) -> bool {
+    let conflicts = |own| live_children(other).any(|it| conflict(own, it, connection));
+    connection.pools.is_empty()
+        && live_children(record).next().is_some()
+        && !live_children(record).any(conflicts)
 }
 
-impl<'a> Networks<'a> {
-    /// Returns those of the live Child SAs of `record`.
-    pub fn of(record: &'a IkeRecord) -> impl Iterator<Item = Networks<'a>> + Clone {
-        let live = record.children.iter().filter(|child| child.phase == ChildPhase::Live);
-        live.map(|child| Networks { child: &child.name, local: &child.local_ts, remote: &child.remote_ts })
-    }
+pub(super) fn live_children(record: &IkeRecord) -> impl Iterator<Item = &ChildRecord> {
+    record.children.iter().filter(|child| child.phase == ChildPhase::Live)
+}
 
-    /// Returns true if the two carry the same traffic, or parts of the same configured pair.
-    fn conflict(self, other: Networks<'_>, connection: &Connection) -> bool {
-        let policy = connection.children.iter().find(|it| it.name == self.child && it.name == other.child);
-        let meet = |ours: &[Selector], theirs: &[Selector], configured: Option<&Vec<Selector>>| {
-            ours.iter().any(|it| overlaps(it, theirs))
-                || configured.into_iter().flatten().any(|it| overlaps(it, ours) && overlaps(it, theirs))
-        };
-        let local_meets = meet(self.local, other.local, policy.map(|it| &it.local_ts))
-            || policy.is_some_and(|it| {
-                !it.dynamic.local.is_empty() && share_dynamic(self.local, other.local, &it.local_ts)
-            });
-        let remote_meets = meet(self.remote, other.remote, policy.map(|it| &it.remote_ts))
-            || policy.is_some_and(|it| {
-                it.has_dynamic_remote() && share_dynamic(self.remote, other.remote, &it.remote_ts)
-            });
-        local_meets && remote_meets
-    }
+/// Returns true if the two carry the same traffic, or parts of the same configured pair.
+fn conflict(own: &ChildRecord, other: &ChildRecord, connection: &Connection) -> bool {
+    let policy = connection.children.iter().find(|it| it.name == own.name && it.name == other.name);
+    let meet = |ours: &[Selector], theirs: &[Selector], configured: Option<(&[Selector], bool)>| {
+        let (listed, has_dynamic) = configured.unwrap_or_default();
+        ours.iter().any(|it| overlaps(it, theirs))
+            || listed.iter().any(|it| overlaps(it, ours) && overlaps(it, theirs))
+            || has_dynamic && share_dynamic(ours, theirs, listed)
+    };
+    let local = policy.map(|it| (&it.local_ts[..], !it.dynamic.local.is_empty()));
+    let remote = policy.map(|it| (&it.remote_ts[..], it.has_dynamic_remote()));
+    meet(&own.local_ts, &other.local_ts, local) && meet(&own.remote_ts, &other.remote_ts, remote)
 }
 
 /// Returns true if both have a selector outside the static list `configured`, with a protocol and port in common. Such
@@ -50,18 +41,6 @@ fn share_dynamic(ours: &[Selector], theirs: &[Selector], configured: &[Selector]
         let at_own_address = |other: &Selector| Selector { start: own.start, end: own.end, ..*other };
         theirs.iter().filter(is_dynamic).any(|other| own.intersect(&at_own_address(other)).is_some())
     })
-}
-
-/// Returns true if `record` may stay beside an IKE SA of the same peer that carries `others`.
-pub(super) fn can_coexist<'a>(
-    connection: &Connection,
-    record: &IkeRecord,
-    mut others: impl Iterator<Item = Networks<'a>>,
-) -> bool {
-    let own = Networks::of(record);
-    connection.pools.is_empty()
-        && own.clone().next().is_some()
-        && !others.any(|other| own.clone().any(|it| it.conflict(other, connection)))
 }
 
 /// Returns true if a login for these networks can be the successor of `old`, and not another connection of its host: they include

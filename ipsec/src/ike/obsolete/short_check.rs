@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use super::login::has_overtaken;
-use super::simultaneous::is_recent;
-use super::{Facts, Verdict, verdict};
+use super::{Facts, Verdict, has_overtaken, is_recent, verdict};
 use crate::ike::{Context, Endpoint, SaCommand};
 use crate::limits::RETRANSMIT_FIRST_MS;
 use crate::limits::short_check::{PER_LOGIN, WAIT_MS};
@@ -31,19 +29,12 @@ impl Endpoint {
     /// The dead IKE SA of a client holds up no traffic.
     pub(in crate::ike) fn resume_short_checks(&mut self, records: &[Arc<IkeRecord>], ctx: &Context<'_>) {
         for old in records {
-            let Some(site) = ctx.gateway.connection(&old.connection).filter(|it| it.pools.is_empty()) else {
-                continue;
-            };
-            let has_checked = |new: &Arc<IkeRecord>| {
-                let is_at_same_address = new.path.peer.ip() == old.path.peer.ip();
-                let facts =
-                    Facts { is_site: true, has_other_networks: true, is_at_same_address, ..Facts::default() };
-                has_overtaken(new, old, ctx)
-                    && is_recent(new, ctx)
-                    && verdict(site.unique, facts) == Verdict::Check
-            };
-            if ctx.view.logins(old) > 1 && ctx.view.some_of_peer(old, None, PER_LOGIN).iter().any(has_checked)
-            {
+            let site = ctx.gateway.connection(&old.connection).filter(|it| it.pools.is_empty());
+            let Some(site) = site.filter(|_| ctx.view.logins(old) > 1) else { continue };
+            let mut logins = ctx.view.some_of_peer(old, None, PER_LOGIN);
+            logins.retain(|new| has_overtaken(new, old, ctx) && is_recent(new, ctx));
+            let mut facts = logins.iter().map(|new| Facts::between(old, new, site, ctx));
+            if facts.any(|facts| verdict(site.unique, facts) != Verdict::Keep) {
                 self.begin_short_check(old.spi, ctx.now);
             }
         }

@@ -12,13 +12,12 @@
 
 use std::sync::Arc;
 
+use super::is_recent;
+use super::networks::{can_coexist, live_children};
 use crate::ike::{Context, reauth};
-use crate::limits::REOPEN_MS;
 use crate::policy::{Connection, Unique};
 use crate::record::{IkeRecord, Phase, Side};
 use crate::types::{MessageId, Spi};
-
-use super::networks::{Networks, can_coexist};
 
 /// The last pair of duplicates of one connection.
 #[derive(Default)]
@@ -31,8 +30,7 @@ struct Found {
     theirs: Spi,
     winner: Spi,
     /// The next message IDs of the winner when it was chosen: of our requests, and of the peer's.
-    next_request: MessageId,
-    expected: MessageId,
+    message_ids: (MessageId, MessageId),
 }
 
 impl Duplicates {
@@ -48,8 +46,7 @@ impl Duplicates {
         let initiated_by = |side| current().filter(move |sa| sa.initiator == side);
         let (ours, theirs) = initiated_by(Side::Us).find_map(|ours| {
             let theirs = initiated_by(Side::Peer).find(|theirs| {
-                let has_other_children =
-                    !theirs.children.is_empty() && can_coexist(connection, ours, Networks::of(theirs));
+                let has_other_children = !theirs.children.is_empty() && can_coexist(connection, ours, theirs);
                 theirs.peer_id.is_same(&ours.peer_id) && !has_other_children
             })?;
             Some((ours, theirs))
@@ -62,28 +59,17 @@ impl Duplicates {
         if is_reopened || connection.unique != Unique::Replace {
             return None;
         }
-        let rank = |sa: &IkeRecord| (Networks::of(sa).next().is_some(), sa.spis());
+        let rank = |sa: &IkeRecord| (live_children(sa).next().is_some(), sa.spis());
         let (winner, loser) = if rank(ours) > rank(theirs) { (ours, theirs) } else { (theirs, ours) };
         if self.0.is_none_or(|known| known.ours != ours.spi || known.winner != winner.spi) {
-            let IkeRecord { next_request, expected, .. } = **winner;
-            self.0 = Some(Found {
-                ours: ours.spi,
-                theirs: theirs.spi,
-                winner: winner.spi,
-                next_request,
-                expected,
-            });
+            let message_ids = (winner.next_request, winner.expected);
+            self.0 = Some(Found { ours: ours.spi, theirs: theirs.spi, winner: winner.spi, message_ids });
         }
         Some((winner, loser))
     }
 
     /// Returns true if the peer has used the winner, which has no request outstanding, since `find` first returned it.
     pub fn has_answered(&self, winner: &IkeRecord) -> bool {
-        self.0
-            .is_some_and(|found| winner.next_request > found.next_request || winner.expected > found.expected)
+        self.0.is_some_and(|found| found.message_ids != (winner.next_request, winner.expected))
     }
-}
-
-pub(super) fn is_recent(record: &IkeRecord, ctx: &Context<'_>) -> bool {
-    ctx.utc.since(record.established_at) < REOPEN_MS
 }

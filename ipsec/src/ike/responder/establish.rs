@@ -52,13 +52,14 @@ impl Endpoint {
         let half_open = self.half_open.get(spi).ok_or(DropReason::UnknownSpi)?;
 
         let mut record = new_record(half_open, connection, &auth, ctx);
+        let refuse = |endpoint: &mut Endpoint, record: &IkeRecord, reason: Reason| {
+            let answer = Payloads::default().with(Notify::bare(NotifyType::AUTHENTICATION_FAILED));
+            endpoint.fail(header, datagram, answer, Failure::from(reason).of_sa(record))
+        };
         let admission = admit(&mut record, half_open, connection, &auth, self.guard.epoch, ctx);
         let Admission { older, fixed } = match admission {
             Ok(admission) => admission,
-            Err(reason) => {
-                let answer = Payloads::default().with(Notify::bare(NotifyType::AUTHENTICATION_FAILED));
-                return self.fail(header, datagram, answer, Failure::from(reason).of_sa(&record));
-            }
+            Err(reason) => return refuse(self, &record, reason),
         };
         let (auth_lifetime, lifetime_notify) = reauth::require(connection, ctx.utc).unzip();
         record.auth_lifetime = auth_lifetime;
@@ -69,6 +70,10 @@ impl Endpoint {
         let offered = leases.as_ref().map(|leases| leases.addresses.clone()).unwrap_or_default();
         let mut response = auth.auth_payloads.clone();
         let child_event = self.add_first_child(&mut record, connection, &auth, leases, &mut response, ctx)?;
+        let (mut steps, checked) = match older.conclude(&record, (connection, payloads, &offered), ctx) {
+            Ok(conclusion) => conclusion,
+            Err(reason) => return refuse(self, &record, reason),
+        };
 
         if let Some(mobility) = &mut record.mobility {
             mobike::announcements(mobility, connection, ctx).into_iter().for_each(|it| response.push(it));
@@ -81,7 +86,6 @@ impl Endpoint {
 
         let mut events = vec![exchange_event(header, ExchangeResult::Done), up_event(&record)];
         events.extend(child_event);
-        let (mut steps, checked) = older.conclude(&record, (payloads, &offered));
         checked.iter().for_each(|old| self.starts.notify(old, NoticeKind::Reclaim));
         steps.push(Step::Establish(Box::new(record)));
         let change = Change { guard: self.guard, spi, revision: Revision::default(), at: ctx.utc, steps };
@@ -188,7 +192,7 @@ fn admit(
         Cause::Reconfigured.because("the user was added, removed or given another password during the login"),
     )?;
     let granted = auth.peer.admitted.as_ref().map_or(&[][..], |it| &it.granted.addresses);
-    let older = Older::of(record, connection, (&auth.payloads, &fixed, granted), ctx)?;
+    let older = Older::of(record, connection, (&auth.payloads, &fixed, granted), ctx);
     Ok(Admission { older, fixed })
 }
 
