@@ -44,6 +44,15 @@ pub struct EventGap {
 pub struct Unanswered {
     pub node: String,
     pub why: String,
+    /// It runs, and serves its tunnels without the change that it was asked to confirm.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub still_serving: bool,
+}
+
+impl Unanswered {
+    pub fn new(node: impl Into<String>, why: impl Into<String>) -> Unanswered {
+        Unanswered { node: node.into(), why: why.into(), still_serving: false }
+    }
 }
 
 /// A position in the events of each node, by node ID. The default precedes all events.

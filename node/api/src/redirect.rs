@@ -21,6 +21,8 @@ pub struct Redirected {
     pub supported: u64,
     /// The others, which stay.
     pub unsupported: u64,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unanswered: Vec<crate::Unanswered>,
 }
 
 impl std::fmt::Display for Redirect {

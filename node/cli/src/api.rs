@@ -62,11 +62,10 @@ pub fn execute(command: ApiCommand, context: &Context) -> Result<Exit, UserError
             list_text,
             |all| rows!(for it in &all.tokens => name, role, created_at, expires_at, expired),
         ),
-        ApiCommand::Token(TokenCommand::Revoke { name }) => context.finish(
-            &context.call(call::RevokeApiToken { name })?,
-            revoked_text,
-            |it| rows!(it => name),
-        ),
+        ApiCommand::Token(TokenCommand::Revoke { name }) => {
+            let revoked = context.call(call::RevokeApiToken { name })?;
+            context.finish_change((&revoked, &revoked.unanswered), revoked_text, |it| rows!(it => name))
+        }
         ApiCommand::Ca => {
             context.finish(&context.call(call::ApiCa)?, |it| it.pem.clone(), |it| rows!(it => pem))
         }

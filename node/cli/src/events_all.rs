@@ -95,7 +95,7 @@ mod tests {
             let name = |it: &NodeEvent| format!("{} {}", it.source, it.event["what"].as_str().unwrap());
             before.iter().chain(&after).map(name).collect()
         };
-        let unanswered = vec![Unanswered { node: "b".into(), why: "it is unreachable".into() }];
+        let unanswered = vec![Unanswered::new("b", "it is unreachable")];
         let down = ClusterEvents { unanswered, ..ClusterEvents::default() };
         assert_eq!(shown(&down), ["b no-answer"]);
         assert!(shown(&down).is_empty());

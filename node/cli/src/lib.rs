@@ -297,6 +297,25 @@ impl Context {
         self.out.document(body, human, rows).map(|()| Exit::Done)
     }
 
+    /// Like `finish`, for a committed change that may withdraw access. Exits with 7 if a running node does not enforce it yet.
+    pub fn finish_change<T: Serialize>(
+        &self,
+        (body, unanswered): (&T, &[node_api::Unanswered]),
+        human: impl FnOnce(&T) -> String,
+        rows: impl FnOnce(&T) -> Rows,
+    ) -> Result<Exit, UserError> {
+        self.out.document(body, human, rows)?;
+        let late =
+            unanswered.iter().filter(|it| it.still_serving).map(|it| format!("{}: {}", it.node, it.why));
+        let late: Vec<String> = late.collect();
+        if late.is_empty() {
+            return Ok(Exit::Done);
+        }
+        self.out
+            .warn(&format!("warning: the change is committed, but not yet in force on {}", late.join(", ")));
+        Ok(Exit::TimedOut)
+    }
+
     pub fn client(&self) -> Result<Client, UserError> {
         match self.global.remote.open()? {
             Some(remote) => Ok(Client::remote(remote)),

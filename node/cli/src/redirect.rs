@@ -31,10 +31,10 @@ pub fn execute(args: RedirectArgs, context: &Context) -> Result<Exit, UserError>
     if let Some(peer) = args.peer.filter(|_| done.supported + done.unsupported == 0) {
         context.suggest_peers(&peer);
     }
-    context.finish(&done, text, |it| rows!(it => supported, unsupported))
+    context.finish_change((&done, &done.unanswered), text, |it| rows!(it => supported, unsupported))
 }
 
-fn text(Redirected { redirects, supported, unsupported }: &Redirected) -> String {
+fn text(Redirected { redirects, supported, unsupported, .. }: &Redirected) -> String {
     if redirects.is_empty() {
         return "no peer is redirected\n".to_owned();
     }

@@ -41,7 +41,7 @@ pub fn terminate(args: TerminateArgs, context: &Context) -> Result<Exit, UserErr
     let selection = args.peer.map(SaSelection::Peer).or(args.connection.map(SaSelection::Connection));
     let call = call::TerminateAll(selection.expect("the parser requires one of the arguments"));
     let done = context.slow_call(call, TERMINATE_ALL_TIMEOUT)?;
-    context.finish(&done, all_terminated, |done| {
+    context.finish_change((&done, &done.unanswered), all_terminated, |done| {
         Rows::pairs(vec![
             selected(done),
             ("closed", done.closed.to_string()),

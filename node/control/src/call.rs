@@ -8,7 +8,7 @@
 //!
 //! Reads are answered from this node's state and never wait for a quorum. Changes return once committed, or with a
 //! `UserError` whose exit code gives the outcome: `NoQuorum` (nothing happened), `TimedOut` (unknown, or still in
-//! progress), `NotFound`, `Usage` or `Dangerous`.
+//! progress), `NotFound`, `Usage` or `Dangerous`. `limits` ends every call at a deadline, which `[waits …]` extends.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,6 +20,9 @@ use crate::wire::{self, HexSecret, WireSource};
 
 /// The value of `--accept-risk` that lets a fixed address be taken from the peer that has leased it.
 pub const CLOSE_TUNNEL: &str = "close-tunnel";
+
+/// The time for which a new member may receive a large state over a slow link.
+const JOIN_MS: u64 = 24 * 3_600_000;
 
 calls! {
     /// Any request.
@@ -52,7 +55,7 @@ calls! {
         /// Returns what a user or another peer may reach, or the rules that allow one destination.
         Access { user: String, destination: Option<String> } -> api::access::Access, Viewer;
         /// Sends this node's events before the response; see `Client::events`.
-        Events { follow: bool } -> (), Local;
+        Events { follow: bool } -> (), Local [waits if *follow { u64::MAX } else { 0 }];
         /// Returns the events of all nodes that follow `cursor`; for the default cursor, all that the nodes still have.
         /// A dead node delays the result by 100 ms at most.
         ClusterEvents { cursor: api::events::EventCursor } -> api::events::ClusterEvents, Viewer;
@@ -63,21 +66,21 @@ calls! {
         Capture(poll: api::capture::CapturePoll) -> api::capture::Captured, Admin,
             audit_offline(id = format!("{:x}", poll.capture.id), peer = poll.capture.peer, keys = poll.capture.keys);
         /// Returns once the condition holds.
-        Wait { condition: api::Condition, timeout_ms: u64 } -> api::Waited, Viewer;
+        Wait { condition: api::Condition, timeout_ms: u64 } -> api::Waited, Viewer [waits *timeout_ms];
 
         /// Creates a cluster with this node as its first member. Repeating the name is a no-op; another is rejected.
         Init { name: String } -> api::Initialized, Local, audit_offline(name);
         /// Creates a token that admits `uses` nodes within `ttl_ms`.
         CreateToken { ttl_ms: u64, uses: u32, role: api::Vote } -> api::TokenCreated, Admin, audit(ttl_ms, uses, role);
         /// Joins the token's cluster through the member at `address`. Returns once this node is running as a member.
-        Join { address: String, token: String } -> api::Joined, Local, audit_offline(address);
+        Join { address: String, token: String } -> api::Joined, Local [waits JOIN_MS], audit_offline(address);
         /// Returns how far this node has caught up with its cluster.
         JoinProgress -> api::JoinProgress, Viewer;
         /// Removes this node from its cluster. After the reply, the daemon restarts in the uninitialized state.
         Leave { deadline_ms: u64, #[serde(default)] accept_risk: Vec<String> } -> api::Left,
-            Local, audit_offline(accept_risk);
+            Local [waits *deadline_ms], audit_offline(accept_risk);
         /// Makes a learner a voter. Returns once it votes. Idempotent.
-        PromoteMember { node: String } -> api::Promoted, Admin, audit(node);
+        PromoteMember { node: String } -> api::Promoted, Admin [waits JOIN_MS], audit(node);
         /// Removes a member that is permanently gone.
         RemoveMember { node: String, #[serde(default)] accept_risk: Vec<String> } -> api::Removed,
             Admin, audit_offline(node, accept_risk);
@@ -88,10 +91,11 @@ calls! {
             remove: Option<String>,
             #[serde(default)] accept_risk: Vec<String>,
             deadline_ms: u64,
-        } -> api::Rotated, Admin, audit(compromised, remove, accept_risk);
+        } -> api::Rotated, Admin [waits *deadline_ms], audit(compromised, remove, accept_risk);
         /// Moves all segments off `node`, by default this one. Returns once it owns none and the new owners have
         /// applied the change. After the deadline, the drain continues in the background.
-        Drain { node: Option<String>, deadline_ms: u64 } -> api::Drained, Operator, audit(node);
+        Drain { node: Option<String>, deadline_ms: u64 } -> api::Drained, Operator [waits *deadline_ms],
+            audit(node);
         /// Makes a drained node eligible to own segments again.
         Undrain { node: Option<String> } -> api::Undrained, Operator, audit(node);
         /// Moves one segment to a node without packet loss.
@@ -113,8 +117,10 @@ calls! {
         ConfigHistory -> api::ConfigHistory, Viewer;
         /// Makes the content of `revision` the newest revision.
         ConfigRollback { revision: u64 } -> api::ConfigApplied, Admin, audit(revision);
-        /// Derives a client profile, and issues its certificate if it needs one. `ca` is in PEM.
+        /// Derives a client profile, and issues its certificate if it needs one. `ca` is in PEM. Without `user`, the
+        /// profile is for all users with passwords.
         Profile {
+            #[serde(default)]
             user: String,
             client: api::profile::ClientKind,
             connection: Option<String>,

@@ -1,4 +1,4 @@
-//! The origin of a call, and the one way in which the servers execute it: authorized, and then audited.
+//! The origin of a call, and the one way in which the servers execute it: authorized, audited, and with a deadline.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use node_api::admin::{ApiRole, ApiToken};
 use node_api::error::{Exit, UserError};
 
-use crate::{Backend, Call, ControlResult, Privilege, Response, Row};
+use crate::{Backend, Call, ControlResult, Privilege, Response, Row, limits};
 
 #[derive(Clone, Debug)]
 pub enum Caller {
@@ -51,7 +51,12 @@ impl Caller {
 impl dyn Backend {
     pub(crate) async fn execute_as(&self, caller: &Caller, call: Call) -> ControlResult<Response> {
         caller.authorize(call.row())?;
-        self.audited(caller, call.row(), call.audited(), self.execute(call)).await
+        let (row, arguments, limit) = (call.row(), call.audited(), limits::timeout_of(&call));
+        let work = async move {
+            let ended = tokio::time::timeout(limit, self.execute(call)).await;
+            ended.unwrap_or_else(|_| Err(limits::deadline_error(limit)))
+        };
+        self.audited(caller, row, arguments, Box::pin(work)).await
     }
 }
 

@@ -171,7 +171,9 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
         self.catch_up().await?;
         let target = self.config_source(Some(revision))?;
         let change = Change::new(self, target.source.clone(), CrlRemoval::Refused).await?;
-        change.commit(self, |_| self.config_apply(target.source, None, None, None)).await
+        // A revision that came after the check may have revoked a certificate.
+        let checked = Some(change.previous);
+        change.commit(self, |_| self.config_apply(target.source, None, None, checked)).await
     }
 }
 

@@ -18,6 +18,7 @@ pub mod console;
 pub mod http;
 mod http_connections;
 pub mod https;
+mod limits;
 pub mod radius_restrictions;
 mod route;
 mod row;

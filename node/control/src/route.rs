@@ -63,7 +63,7 @@ pub(crate) fn route<R: Request>(
 ///
 /// A row begins with `Name`, `Name { field: Type }` or `Name(field: Type)`, and ends with `-> Response, Privilege;` or
 /// `-> Response, Privilege, audit(field, key = value) if condition;`. Its name on the wire is `Name` in snake case, or the
-/// text after `as`. Each `Group(GroupCall)` after `with` contains another such enum.
+/// text after `as`. `[waits MILLISECONDS]` after the privilege extends its deadline. Each `Group(GroupCall)` after `with` contains another such enum.
 macro_rules! calls {
     (
         $(#[$enum_doc:meta])*
@@ -71,7 +71,7 @@ macro_rules! calls {
             $(#[$doc:meta])*
             $name:ident $(as $wire:literal)?
                 $({ $($(#[$attribute:meta])* $field:ident: $type:ty),+ $(,)? })? $(($only:ident: $only_type:ty))?
-                -> $response:ty, $privilege:ident
+                -> $response:ty, $privilege:ident $([waits $waits:expr])?
                 $(, $audit:ident($($key:ident $(= $value:expr)?),*) $(if $condition:expr)?)?;
         )+}
     ) => {
@@ -93,6 +93,15 @@ macro_rules! calls {
                 match self {
                     $(Self::$name { .. } => &$name::ROW,)+
                     $($(Self::$group(call) => call.row(),)+)?
+                }
+            }
+
+            /// Returns the time that the call may take beyond that of any other.
+            #[allow(unused_variables, reason = "a row waits for at most one of its fields")]
+            pub(crate) fn waits_ms(&self) -> u64 {
+                match self {
+                    $(Self::$name $({ $($field),+ })? $(($only))? => [$($waits,)? 0][0],)+
+                    $($(Self::$group(call) => call.waits_ms(),)+)?
                 }
             }
 

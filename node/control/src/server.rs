@@ -1,8 +1,8 @@
 //! The control server: a unix socket that root and the socket's group may use.
 //!
 //! A request is one line of bounded length. A malformed request gets an error reply, and an overlong line closes the
-//! connection. Connections beyond the limit also get an error. A disconnect cancels `wait` and `events`, but a change
-//! that has started runs to completion, since its proposal may already be in the log.
+//! connection. Connections beyond the limit also get an error. A disconnect cancels a read. A change that has started
+//! continues, since its proposal may already be in the log, but no longer counts as a connection.
 
 use std::any::Any;
 use std::os::unix::fs::PermissionsExt as _;
@@ -18,10 +18,10 @@ use node_observe::systemd;
 use raft_base::blocking::run_blocking;
 use raft_state::BACKUP_LEN_MAX;
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Interest};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::backend::{Backend, ControlResult};
@@ -29,7 +29,7 @@ use super::wire::{
     HexSecret, REQUEST_LEN_MAX, RESTORE_PART_LEN, ReplyBody, RequestLine, VERSION, success_line,
 };
 use crate::accept::accept;
-use crate::{Call, Caller, Handle, Request, Response, call};
+use crate::{Audit, Call, Caller, Handle, Request, Response, call, limits};
 
 /// Maximum number of concurrent connections, including those that follow events.
 const CONNECTIONS_MAX: usize = 64;
@@ -37,6 +37,8 @@ const CONNECTIONS_MAX: usize = 64;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A connection whose reply cannot be written within this time is closed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval at which a client that has ended its input is checked for having closed the connection.
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub struct Server {
@@ -71,10 +73,7 @@ impl Server {
             let backend = backend.clone();
             match permits.clone().try_acquire_owned() {
                 Ok(permit) => {
-                    raft_base::task::spawn(async move {
-                        serve_connection(stream, &*backend).await;
-                        drop(permit);
-                    });
+                    raft_base::task::spawn(async move { serve_connection(stream, &*backend, permit).await });
                 }
                 Err(_) => {
                     // Not in a task, so that refused connections cannot pile up. One line fits a new socket's buffer.
@@ -104,7 +103,7 @@ pub fn ensure_not_running(path: &Path) -> Result<(), StartError> {
     }
 }
 
-async fn serve_connection(stream: UnixStream, backend: &dyn Backend) {
+async fn serve_connection(stream: UnixStream, backend: &dyn Backend, slot: OwnedSemaphorePermit) {
     let Ok(credentials) = stream.peer_cred() else { return };
     let caller = &Caller::Socket { uid: credentials.uid() };
     let (read, mut write) = stream.into_split();
@@ -119,46 +118,9 @@ async fn serve_connection(stream: UnixStream, backend: &dyn Backend) {
             }
             Ok(Ok(None)) | Err(_) => return,
         };
-        let done = match parse(&line) {
+        let done = match parse(&line).and_then(|call| limits::check_room(&call, &slot).map(|()| call)) {
             Ok(Call::Events { follow }) => events(backend, follow, &mut read, &mut write).await,
             Ok(Call::Sas { peer }) => all_sas(backend, peer, &mut write).await,
-            Ok(
-                call @ (Call::ConfigDiff { .. }
-                | Call::ConfigApply { .. }
-                | Call::ConfigRollback { .. }
-                | Call::Access { .. }
-                | Call::Attempts { .. }
-                | Call::SasPage { .. }),
-            ) => send_large(&mut write, backend.execute_as(caller, call).await).await,
-            Ok(call @ Call::Wait { .. }) => {
-                tokio::select! {
-                    answer = backend.execute_as(caller, call) => send_result(&mut write, answer).await,
-                    () = wait_for_disconnect(&mut read) => return,
-                }
-            }
-            Ok(call @ Call::Leave { .. }) => {
-                let answer = backend.execute_as(caller, call).await;
-                let left = answer
-                    .as_ref()
-                    .ok()
-                    .and_then(|response| (&**response as &dyn Any).downcast_ref::<node_api::Left>())
-                    .is_some_and(|left| left.cluster.is_some());
-                let sent = send_result(&mut write, answer).await;
-                // Restart only after replying, because the restart closes this connection.
-                if left {
-                    backend.restart_after_leave();
-                }
-                sent
-            }
-            Ok(call @ Call::Recover { .. }) => {
-                let answer = backend.execute_as(caller, call).await;
-                let recovered = answer.is_ok();
-                let sent = send_result(&mut write, answer).await;
-                if recovered {
-                    backend.restart_after_recover();
-                }
-                sent
-            }
             Ok(Call::RestorePart { content: HexSecret(part) }) => {
                 let len: usize = backup_parts.iter().chain([&part]).map(Secret::len).sum();
                 if len > BACKUP_LEN_MAX || backup_parts.len() >= BACKUP_LEN_MAX / RESTORE_PART_LEN {
@@ -176,12 +138,73 @@ async fn serve_connection(stream: UnixStream, backend: &dyn Backend) {
                     Box::pin(async { backend.restore(content.into()).await.map(call::Restore::erase) });
                 send_result(&mut write, backend.audited(caller, call.row(), call.audited(), work).await).await
             }
-            Ok(call) => send_result(&mut write, backend.execute_as(caller, call).await).await,
+            Ok(call) => {
+                let (is_read, reply) = (call.row().audit == Audit::Never, ReplyKind::of(&call));
+                let mut work = std::pin::pin!(backend.execute_as(caller, call));
+                tokio::select! {
+                    answer = &mut work => reply.send(backend, &mut write, answer).await,
+                    () = until_closed(&mut read, &write) => {
+                        drop(slot);
+                        if !is_read {
+                            // The reply is lost, but a restart may follow it.
+                            let _ = reply.send(backend, &mut write, work.await).await;
+                        }
+                        return;
+                    }
+                }
+            }
             Err(user_error) => send(&mut write, ReplyBody::Fault(user_error)).await,
         };
         if done.is_err() {
             return;
         }
+    }
+}
+
+/// What sending the reply to a call involves.
+enum ReplyKind {
+    Small,
+    /// The document may have hundreds of thousands of items.
+    Large,
+    Leave,
+    Recover,
+}
+
+impl ReplyKind {
+    fn of(call: &Call) -> ReplyKind {
+        match call {
+            Call::ConfigDiff { .. }
+            | Call::ConfigApply { .. }
+            | Call::ConfigRollback { .. }
+            | Call::Access { .. }
+            | Call::Attempts { .. }
+            | Call::SasPage { .. } => ReplyKind::Large,
+            Call::Leave { .. } => ReplyKind::Leave,
+            Call::Recover { .. } => ReplyKind::Recover,
+            _ => ReplyKind::Small,
+        }
+    }
+
+    /// Restarts the daemon only after the reply, because the restart closes the connection.
+    async fn send(
+        self,
+        backend: &dyn Backend,
+        write: &mut OwnedWriteHalf,
+        answer: ControlResult<Response>,
+    ) -> io::Result<()> {
+        let left = answer.as_ref().ok().and_then(|it| (&**it as &dyn Any).downcast_ref::<node_api::Left>());
+        let has_left = left.is_some_and(|left| left.cluster.is_some());
+        let is_done = answer.is_ok();
+        let sent = match self {
+            ReplyKind::Large => send_octets(write, &run_blocking(move || reply_line(answer)).await?).await,
+            _ => send_result(write, answer).await,
+        };
+        match self {
+            ReplyKind::Leave if has_left => backend.restart_after_leave(),
+            ReplyKind::Recover if is_done => backend.restart_after_recover(),
+            _ => {}
+        }
+        sent
     }
 }
 
@@ -224,6 +247,7 @@ fn parse(line: &Secret) -> Result<Call, UserError> {
     struct Envelope {
         v: u32,
     }
+    limits::check_items(line.as_bytes())?;
     let envelope: Envelope = serde_json::from_slice(line.as_bytes()).map_err(|error| {
         UserError::usage("the request is not a JSON object with a version").why(without_values(&error))
     })?;
@@ -290,7 +314,7 @@ async fn events(
     loop {
         let next = tokio::select! {
             next = follower.next() => next,
-            () = wait_for_disconnect(read) => return Err(io::ErrorKind::BrokenPipe.into()),
+            () = until_closed(read, write) => return Err(io::ErrorKind::BrokenPipe.into()),
         };
         match next {
             Some(Ok(stamped)) => send(write, ReplyBody::Event(stamped.to_json())).await?,
@@ -306,21 +330,16 @@ async fn events(
     }
 }
 
-/// Returns when the client disconnects. Bytes that it sends meanwhile stay buffered.
-async fn wait_for_disconnect(read: &mut BufReader<OwnedReadHalf>) {
-    match read.fill_buf().await {
-        Ok([]) | Err(_) => {}
-        Ok(_) => std::future::pending().await,
+/// Returns when the client has closed the connection. One that has only ended its input, or has sent its next request, still reads.
+async fn until_closed(read: &mut BufReader<OwnedReadHalf>, write: &OwnedWriteHalf) {
+    let _ = read.fill_buf().await;
+    while write.ready(Interest::WRITABLE).await.is_ok_and(|it| !it.is_write_closed()) {
+        tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
     }
 }
 
 async fn send_result(write: &mut OwnedWriteHalf, answer: ControlResult<Response>) -> io::Result<()> {
     send_octets(write, &reply_line(answer)).await
-}
-
-/// Like `send_result`, for a document that may have hundreds of thousands of items.
-async fn send_large(write: &mut OwnedWriteHalf, answer: ControlResult<Response>) -> io::Result<()> {
-    send_octets(write, &run_blocking(move || reply_line(answer)).await?).await
 }
 
 fn reply_line(answer: ControlResult<Response>) -> Vec<u8> {

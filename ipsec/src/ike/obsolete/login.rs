@@ -49,7 +49,8 @@ impl Older {
             is_verified && old.connection == new.connection && ctx.is_of_peer(old, &new.peer_id)
         });
         let mut sas: BTreeMap<_, _> = found.into_iter().map(|old| (old.spi, old)).collect();
-        let has_ended = |old: &&Arc<IkeRecord>| matches!(old.phase, Phase::Closing { .. } | Phase::Replaced { .. });
+        let has_ended =
+            |old: &&Arc<IkeRecord>| matches!(old.phase, Phase::Closing { .. } | Phase::Replaced { .. });
         let is_limited = limit::logins_max(new, ctx).is_some();
         let mut ended: Vec<_> = sas.values().filter(|old| is_limited && has_ended(old)).cloned().collect();
         ended.sort_by_key(|old| Reverse(old.established_at));

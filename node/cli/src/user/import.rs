@@ -69,7 +69,9 @@ pub fn execute(args: ImportArgs, context: &Context) -> Result<Exit, UserError> {
         false => explain_unknown(error),
     })?;
     let passwords = done.added.iter().filter_map(|name| passwords.remove_entry(name)).collect();
-    context.finish(&UsersImported { passwords, ..done }, text, rows)
+    let done = UsersImported { passwords, ..done };
+    let awaited = if done.updated.is_empty() { &[][..] } else { &done.unanswered };
+    context.finish_change((&done, awaited), text, rows)
 }
 
 fn read(file: &Path) -> Result<Secret, String> {

@@ -120,7 +120,8 @@ pub fn execute(command: UserCommand, context: &Context) -> Result<Exit, UserErro
         })?,
         UserCommand::List => return list(context),
     };
-    context.finish(&changed, text::changed, text::changed_rows)
+    let awaited = if changed.action == UserAction::Add { &[][..] } else { &changed.unanswered };
+    context.finish_change((&changed, awaited), text::changed, text::changed_rows)
 }
 
 /// Adds or updates a user. With `needs_password`, asks for the password unless an option supplies it.

@@ -149,7 +149,7 @@ pub fn list_rows(all: &Users) -> Rows {
 
 /// Returns one line for each node that has not confirmed a change.
 pub fn unanswered(nodes: &[Unanswered]) -> String {
-    let line = |Unanswered { node, why }: &Unanswered| {
+    let line = |Unanswered { node, why, .. }: &Unanswered| {
         format!(
             "note:  {node} has not confirmed the change, because {why}; it applies it when it catches up\n"
         )

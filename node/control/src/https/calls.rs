@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::{DOCUMENT_START, Slot, openapi};
 use crate::server::without_values;
 use crate::wire::REQUEST_LEN_MAX;
-use crate::{Audit, Backend, Call, Caller, ControlResult, Privilege, Row, call};
+use crate::{Audit, Backend, Call, Caller, ControlResult, Privilege, Row, call, limits};
 
 /// Maximum size in bytes of the arguments of a call that a viewer may make.
 const QUERY_LEN_MAX: usize = 64 << 10;
@@ -76,6 +76,7 @@ pub(super) async fn serve(
 /// Parses the body of a request for `/v1/PATH`. An empty body stands for `{}`.
 pub fn decode(path: &str, body: &[u8]) -> ControlResult<Call> {
     let row = find(path)?;
+    limits::check_items(body)?;
     let invalid = |why: String| {
         UserError::usage(format!("invalid arguments for {path}")).why(why).hint("pontoon api schema")
     };
@@ -130,13 +131,14 @@ async fn execute(
     caller: Caller,
     row: &'static Row,
     body: Body,
-    _slot: Slot,
+    slot: Slot,
 ) -> ControlResult<Vec<u8>> {
     let limit = if row.privilege == Privilege::Viewer { QUERY_LEN_MAX } else { REQUEST_LEN_MAX };
     let body = timeout(BODY_TIMEOUT, axum::body::to_bytes(body, limit)).await.ok().and_then(Result::ok);
     let body =
         body.ok_or_else(|| UserError::usage(format!("the request is incomplete, or exceeds {limit} bytes")))?;
     let call = run_blocking(move || decode(&row.path(), &body)).await.map_err(internal)??;
+    limits::check_room(&call, &slot)?;
     let response: crate::Response = match (call, &caller) {
         (Call::Whoami, Caller::Token { token, .. }) => Box::new(token.clone()),
         (Call::Sas { peer }, _) => Box::new(all_sas(&*backend, peer).await?),

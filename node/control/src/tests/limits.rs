@@ -67,6 +67,36 @@ async fn connection_beyond_limit_gets_error() {
 }
 
 #[tokio::test]
+async fn waits_leave_slots_for_other_calls_and_end_with_their_caller() {
+    let daemon = Daemon::start().await;
+    let wait = b"{\"v\":1,\"call\":{\"wait\":{\"condition\":\"drained\",\"timeout_ms\":3600000}}}\n";
+    let mut held = Vec::new();
+    for _ in 0..56 {
+        let mut stream = tokio::net::UnixStream::connect(&daemon.path).await.unwrap();
+        stream.write_all(wait).await.unwrap();
+        held.push(stream);
+    }
+    assert!(daemon.raw(wait).await.contains("too many commands are waiting"));
+    assert!(daemon.call(call::Status).await.is_ok());
+    drop(held);
+    for _ in 0..100 {
+        if daemon.call(call::Wait { condition: api::Condition::Quorum, timeout_ms: 1_000 }).await.is_ok() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    panic!("the waits have outlasted their callers");
+}
+
+#[tokio::test]
+async fn import_of_too_many_objects_is_refused_before_it_is_parsed() {
+    let users = format!("{{\"users\":[{}{{}}]}}", "{\"name\":\"a\"},".repeat(40_000));
+    let line = format!("{{\"v\":1,\"call\":{{\"user\":{{\"import\":{users}}}}}}}\n");
+    assert!(Daemon::start().await.raw(line.as_bytes()).await.contains("a request has at most"));
+    assert!(crate::https::decode("user/import", users.as_bytes()).unwrap_err().what.contains("at most"));
+}
+
+#[tokio::test]
 async fn socket_is_private_exclusive_and_removed() {
     use std::os::unix::fs::PermissionsExt as _;
     let daemon = Daemon::start().await;

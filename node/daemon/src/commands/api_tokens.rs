@@ -41,7 +41,7 @@ impl Handle<call::CreateApiToken> for Daemon {
         };
         let index = self.change_api_token(&name, Command::CreateApiToken(stored)).await?;
         // A slow node is no reason to withhold the only copy of the secret.
-        let _ = self.confirm_applied(index).await;
+        self.confirm_applied(index).await;
         Ok(api::ApiTokenCreated { name, role, expires_at: timestamp(now + ttl_ms), token })
     }
 }
@@ -52,7 +52,7 @@ impl Handle<call::RevokeApiToken> for Daemon {
         call::RevokeApiToken { name }: call::RevokeApiToken,
     ) -> ControlResult<api::ApiTokenRevoked> {
         let index = self.change_api_token(&name, Command::RevokeApiToken(name.clone())).await?;
-        Ok(api::ApiTokenRevoked { name, unanswered: self.confirm_applied(index).await? })
+        Ok(api::ApiTokenRevoked { name, unanswered: self.confirm_applied(index).await })
     }
 }
 

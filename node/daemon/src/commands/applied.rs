@@ -20,6 +20,8 @@ use crate::failover::takeover;
 const APPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
+pub(super) const FAULTY_OWNER: &str = "it is faulty and still carries tunnels; drain it";
+
 impl Daemon {
     /// Registers the handler that waits for a log index, and responds with the applied index.
     pub fn serve_applied(self: &Arc<Self>) {
@@ -58,33 +60,31 @@ impl Daemon {
                 .is_none_or(|cluster| cluster.node() == node || takeover::serves(&cluster.state(), node))
     }
 
-    /// Describes the faulty nodes that have not answered, and still own segments. They carry their tunnels without the change.
-    pub(super) fn silent_owners(&self, has_answered: impl Fn(NodeId) -> bool) -> Vec<String> {
-        let judgement = self.peer_monitor.judgement();
-        let is_silent_owner =
-            |node| judgement.faulty.contains_key(&node) && self.must_confirm(node) && !has_answered(node);
-        let owners = self.all_members().into_iter().filter(|member| is_silent_owner(member.id));
-        owners
-            .map(|member| format!("{}: it is faulty and still carries tunnels; drain it", member.name))
-            .collect()
+    /// Returns true for a faulty node that still owns segments. If it does not answer, it carries its tunnels without a change.
+    pub(super) fn is_faulty_owner(&self, node: NodeId) -> bool {
+        self.peer_monitor.judgement().faulty.contains_key(&node) && self.must_confirm(node)
     }
 
-    /// Waits until the live nodes have applied the entry `index`. Returns the nodes that did not respond.
-    pub(super) async fn confirm_applied(&self, index: u64) -> ControlResult<Vec<Unanswered>> {
+    /// Waits until the live nodes have applied the entry `index`. Returns the nodes that have not confirmed that.
+    pub(super) async fn confirm_applied(&self, index: u64) -> Vec<Unanswered> {
         let (awaited, taken_out): (Vec<_>, Vec<_>) =
             self.all_members().into_iter().partition(|it| self.must_confirm(it.id));
-        let (responses, mut unanswered) = self.fan_out(awaited, method::APPLIED, |_| index).await;
-        let why = "it is faulty, and owns no segments";
-        unanswered
-            .extend(taken_out.into_iter().map(|member| Unanswered { node: member.name, why: why.into() }));
-        let mut problems = self.silent_owners(|node| responses.iter().any(|(member, _)| member.id == node));
-        let late = responses.into_iter().filter(|(_, applied)| *applied < index);
-        problems.extend(late.map(|(member, _)| format!("not yet applied by {}", member.name)));
-        if problems.is_empty() {
-            return Ok(unanswered);
+        let (responses, mut unanswered) = self.fan_out(awaited.clone(), method::APPLIED, |_| index).await;
+        for silent in &mut unanswered {
+            if awaited.iter().any(|it| it.name == silent.node && self.is_faulty_owner(it.id)) {
+                (silent.why, silent.still_serving) = (FAULTY_OWNER.to_owned(), true);
+            }
         }
-        Err(UserError::timed_out("the change is committed, but not yet in force on all live nodes")
-            .why(problems.join("\n"))
-            .hint("pontoon members"))
+        let late = responses.into_iter().filter(|(_, applied)| *applied < index);
+        unanswered.extend(
+            late.map(|(it, _)| Unanswered {
+                still_serving: true,
+                ..Unanswered::new(it.name, "it is behind")
+            }),
+        );
+        unanswered.extend(
+            taken_out.into_iter().map(|it| Unanswered::new(it.name, "it is faulty, and owns no segments")),
+        );
+        unanswered
     }
 }

@@ -31,6 +31,7 @@ use node_observe::Event;
 use raft::state::{Configuration, Configure, Effect, NodeId, Refusal, State};
 use raft::{Cluster, ProposeError};
 
+use super::applied::FAULTY_OWNER;
 use super::path_rules::PathReports;
 use super::timestamp;
 use crate::cluster::method;
@@ -229,7 +230,9 @@ impl Daemon {
                 (_, None) => problems.push(format!("{name}: not confirmed within {timeout:?}")),
             }
         }
-        problems.extend(self.silent_owners(|node| confirmed.contains_key(&node) || late.contains_key(&node)));
+        let silent = awaited().filter(|id| !confirmed.contains_key(id) && !late.contains_key(id));
+        let owners = silent.filter(|id| self.is_faulty_owner(*id)).filter_map(|id| name_of(&state, id));
+        problems.extend(owners.map(|name| format!("{name}: {FAULTY_OWNER}")));
         let remaining =
             if has_older { self.terminate_elsewhere(&upgraded, &cluster.state(), revision).await } else { 0 };
         if remaining > 0 {

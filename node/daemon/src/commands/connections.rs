@@ -28,7 +28,7 @@ impl Handle<call::Connections> for Daemon {
             others.partition(|member| !method::CONNECTIONS.is_known_to(member));
         let (reports, mut unanswered) = self.fan_out_documents(others, method::CONNECTIONS, |_| ()).await;
         let why = OLDER_RELEASE;
-        unanswered.extend(older.into_iter().map(|member| Unanswered { node: member.name, why: why.into() }));
+        unanswered.extend(older.into_iter().map(|member| Unanswered::new(member.name, why)));
         let connections = list(&self.observe, &self.gateway.load(), &cluster);
         let mut document = Connections { connections, unanswered };
         reports.iter().for_each(|(_, report)| document.merge(report));

@@ -51,5 +51,5 @@ fn attempts_of(node: String, result: Result<AttemptsResponse, LinkError>) -> Att
         Err(LinkError::Failed(_)) => "it runs an older release, or is starting or stopping",
         Err(LinkError::Unreachable(_) | LinkError::TimedOut) => "it is unreachable",
     };
-    Attempts { missing_nodes: vec![Unanswered { node, why: why.to_owned() }], ..Attempts::default() }
+    Attempts { missing_nodes: vec![Unanswered::new(node, why)], ..Attempts::default() }
 }

@@ -62,7 +62,7 @@ impl Daemon {
                 Err(LinkError::Unreachable(_)) => "it is unreachable",
                 Err(LinkError::TimedOut) => "it did not respond in time",
             };
-            unanswered.push(Unanswered { node: member.name, why: why.to_owned() });
+            unanswered.push(Unanswered::new(member.name, why));
         }
         (responses, unanswered)
     }
@@ -97,8 +97,8 @@ impl Daemon {
         for (Member { name: node, .. }, response) in responses {
             match serde_json::from_slice::<ControlResult<A>>(&response.result) {
                 Ok(Ok(document)) => documents.push((node, document)),
-                Ok(Err(error)) => unanswered.push(Unanswered { node, why: error.what }),
-                Err(_) => unanswered.push(Unanswered { node, why: "its response is invalid".to_owned() }),
+                Ok(Err(error)) => unanswered.push(Unanswered::new(node, error.what)),
+                Err(_) => unanswered.push(Unanswered::new(node, "its response is invalid")),
             }
         }
         (documents, unanswered)

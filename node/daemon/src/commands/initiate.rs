@@ -37,7 +37,7 @@ const MOVED_TIMEOUT: Duration = Duration::from_secs(30);
 impl Handle<call::Initiate> for Daemon {
     async fn handle(&self, call::Initiate { connection }: call::Initiate) -> ControlResult<api::Initiated> {
         let cluster = self.member()?;
-        let peer = self.remote_identity(&connection)?;
+        self.remote_identity(&connection)?;
         let (segment, state) = (Segment::of_connection(&connection), cluster.state());
         let Some(mailbox) = self.mailboxes.get(segment) else {
             let owner = remote_owner(&state, segment, cluster.node())?;
@@ -54,7 +54,8 @@ impl Handle<call::Initiate> for Daemon {
         for _ in 0..ROUNDS_MAX {
             let mut started = false;
             let (state, record) = loop {
-                let state = cluster.state();
+                // The connection may have been changed or removed meanwhile.
+                let (state, peer) = (cluster.state(), self.remote_identity(&connection)?);
                 if let Some(record) = established_sa(&state, &connection, peer.as_ref()).cloned() {
                     break (state, record);
                 }

@@ -1,16 +1,22 @@
 //! Evaluates the conditions of `/readyz` and `pontoon wait`.
 
+use std::time::Duration;
+
 use ipsec::types::Segment;
 use node_api as api;
 use node_control::Ready;
 use node_observe::HealthCode;
 use raft::state::Draining;
+use tokio::time::Instant;
 
 use super::POLL_INTERVAL;
 use crate::cluster::stats::StatsRequest;
 use crate::cluster::{drain, stranded};
 use crate::daemon::Daemon;
 use crate::tasks::health;
+
+/// The time for which a check waits for entries to be applied and segments to start. A load balancer allows a second or more.
+const SETTLE_TIME: Duration = Duration::from_millis(300);
 
 impl Daemon {
     pub(super) async fn wait_until(&self, condition: api::Condition) {
@@ -63,18 +69,30 @@ impl Daemon {
         if self.is_stopping() {
             return Ready::No("the node is stopping".into());
         }
-        let (state, raft) = (cluster.state(), cluster.status());
+        // Under load, some entry is always being applied. So only those count that were committed before the question.
+        let committed = cluster.status().committed;
+        let segments = || {
+            let served = Segment::all().filter(|segment| self.mailboxes.holds(*segment)).count();
+            (served, cluster.state().segments().owned_by(cluster.node()).count())
+        };
+        let deadline = Instant::now() + SETTLE_TIME;
+        let (raft, served, owned) = loop {
+            let (raft, (served, owned)) = (cluster.status(), segments());
+            if raft.applied >= committed && served >= owned || Instant::now() >= deadline {
+                break (raft, served, owned);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        };
+        let state = cluster.state();
         if needs_leader && raft.leader.is_none() {
             return Ready::No("no leader is known".into());
         }
-        if raft.applied < raft.committed {
+        if raft.applied < committed {
             return Ready::No("not caught up with the log yet".into());
         }
         if !cluster.is_started() {
             return Ready::No("the node has not finished starting".into());
         }
-        let owned = state.segments().owned_by(cluster.node()).count();
-        let served = Segment::all().filter(|segment| self.mailboxes.holds(*segment)).count();
         if served < owned {
             return Ready::No(format!("segments served: {served} of {owned}"));
         }

@@ -1,16 +1,20 @@
 //! Validates and commits the rules of `pontoon redirect`.
 
+use std::net::IpAddr;
+
 use ipsec::policy::GatewayId;
 use ipsec::record::Phase;
 use node_api::error::UserError;
 use node_api::{SaSelection, redirect as api};
 use node_control::config::ConfigStore as _;
 use node_control::{ControlResult, Handle, call};
+use raft::Cluster;
 use raft::blocking::run_blocking;
 use raft::state::limits::{REDIRECT_RULES_MAX, REDIRECT_SCOPE_LEN_MAX};
 use raft::state::{Command, PeerText, Redirect, RedirectScope, State};
 
 use crate::cluster::propose::propose;
+use crate::cluster::stats::{self, NodeStats, StatsRequest};
 use crate::daemon::Daemon;
 
 impl Handle<call::Redirect> for Daemon {
@@ -21,18 +25,20 @@ impl Handle<call::Redirect> for Daemon {
                 .hint("pontoon upgrade"));
         }
         let cluster = self.member()?;
+        let own = self.cluster_addresses(&cluster).await;
         // Peers begin to leave with the commit, so they are counted in the state before it.
         let before = cluster.state();
         let command = match &rule {
-            Some(rule) => Command::Redirect(self.check_redirect(rule, &before)?),
+            Some(rule) => Command::Redirect(self.check_redirect(rule, &before, &own)?),
             None => Command::EndRedirects,
         };
         let index = propose(&cluster, command).await?.index;
         tracing::info!(?rule, "redirects changed");
-        self.confirm_applied(index).await?;
+        let unanswered = self.confirm_applied(index).await;
         let after = cluster.state();
         let count = move || {
-            let mut done = api::Redirected { redirects: rules(&after), supported: 0, unsupported: 0 };
+            let mut done =
+                api::Redirected { redirects: rules(&after), supported: 0, unsupported: 0, unanswered };
             let established = before.records().filter(|record| record.phase == Phase::Established);
             for record in established.filter(|record| after.redirects().rule_for(Some(record)).is_some()) {
                 done.supported += u64::from(record.peer_supports.redirect);
@@ -45,12 +51,22 @@ impl Handle<call::Redirect> for Daemon {
 }
 
 impl Daemon {
-    fn check_redirect(&self, rule: &api::Redirect, state: &State) -> ControlResult<Redirect> {
+    /// Returns the addresses at which peers reach any gateway. A witness has none of its own, so all members are asked.
+    async fn cluster_addresses(&self, cluster: &Cluster) -> Vec<IpAddr> {
+        let wanted = StatsRequest { host: true, ..StatsRequest::default() };
+        let nodes = stats::gather(cluster, &self.rpc, &wanted, stats::RPC_TIMEOUT).await;
+        let hosts = nodes.values().filter_map(NodeStats::host);
+        let mut addresses = self.service_addresses();
+        addresses.extend(hosts.flat_map(|host| [host.outside, host.inside].concat()).map(|(ip, _)| ip));
+        addresses.extend(cluster.state().members().iter().flat_map(|member| member.public.iter().copied()));
+        addresses
+    }
+
+    fn check_redirect(&self, rule: &api::Redirect, state: &State, own: &[IpAddr]) -> ControlResult<Redirect> {
         let invalid =
             || UserError::usage(format!("{:?} is neither a unicast address nor a DNS name", rule.to));
         let to = GatewayId::parse(&rule.to).ok_or_else(invalid)?;
-        let public = state.members().iter().flat_map(|member| member.public.iter().copied());
-        if public.chain(self.service_addresses()).any(|ip| to == GatewayId::Address(ip)) {
+        if own.iter().any(|ip| to == GatewayId::Address(*ip)) {
             return Err(UserError::usage(format!("{to} is an address of this cluster"))
                 .hint("pontoon drain   (moves the peers of one node)"));
         }

@@ -1,6 +1,7 @@
 //! Commands on one SA. They go to the actor of its segment, or are forwarded to the node that owns it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use ipsec::ike::SaCommand;
 use ipsec::record::{ChildPhase, IkeRecord, Phase};
@@ -15,6 +16,9 @@ use tokio::sync::oneshot;
 use super::{POLL_INTERVAL, name_of, remote_owner};
 use crate::daemon::Daemon;
 use crate::segment::Message;
+
+/// The time after which `rekey` reports a silent peer. A command has 5 s by default.
+const PEER_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Handle<call::Terminate> for Daemon {
     async fn handle(&self, call::Terminate { sa }: call::Terminate) -> ControlResult<api::SaActionResult> {
@@ -45,7 +49,18 @@ impl Handle<call::Terminate> for Daemon {
 
 impl Handle<call::Rekey> for Daemon {
     async fn handle(&self, call::Rekey { sa }: call::Rekey) -> ControlResult<api::SaActionResult> {
-        match self.send_and_await_commit(sa, rekey_command).await? {
+        let cluster = self.member()?;
+        let is_held_up =
+            || self.serves(sa) && find_sa(&cluster.state(), sa).is_some_and(|it| it.0.outstanding.is_some());
+        let dispatched = tokio::select! {
+            dispatched = self.send_and_await_commit(sa, rekey_command) => dispatched?,
+            true = async { tokio::time::sleep(PEER_TIMEOUT).await; is_held_up() } => {
+                return Err(UserError::timed_out("the rekey has not started yet")
+                    .why("the peer has not answered an earlier request; the rekey follows once it does")
+                    .hint(format!("pontoon terminate {sa}   (if the peer is gone)")));
+            }
+        };
+        match dispatched {
             Dispatched::Local(acted) => Ok(acted),
             Dispatched::Remote(owner) => self.forward(owner, call::Rekey { sa }).await,
         }

@@ -147,7 +147,7 @@ impl Daemon {
         for (member, answer) in answers.extract_if(.., |(_, answer)| answer.off || answer.unavailable) {
             let why =
                 if answer.off { "its history is turned off" } else { "its history store cannot be used" };
-            unanswered.push(Unanswered { node: member.name, why: why.to_owned() });
+            unanswered.push(Unanswered::new(member.name, why));
         }
         (answers, unanswered)
     }

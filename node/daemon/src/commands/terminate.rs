@@ -77,7 +77,7 @@ impl Handle<call::TerminateAll> for Daemon {
             });
         }
         tracing::info!(?selection, closed, "IKE SAs terminated");
-        Ok(Terminated { selection, closed, index, unanswered: self.confirm_applied(index).await? })
+        Ok(Terminated { selection, closed, index, unanswered: self.confirm_applied(index).await })
     }
 }
 

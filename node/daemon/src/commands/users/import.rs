@@ -29,7 +29,7 @@ impl Handle<call::ImportUsers> for Daemon {
         self.observe.emit(Event::UsersImported { added, updated, closed: done.closed });
         let (after, names) = (cluster.state(), [&done.added[..], &done.updated[..]].concat());
         done.notices = blocking(move || first_notices(names, &after, &gateway, now)).await?;
-        done.unanswered = self.confirm_applied(done.index).await?;
+        done.unanswered = self.confirm_applied(done.index).await;
         Ok(done)
     }
 }

@@ -109,7 +109,7 @@ impl Daemon {
             revoked: revoked.map(|all| all.iter().map(|it| hex::encode(&it.serial)).collect()),
             index,
             notices,
-            unanswered: self.confirm_applied(index).await?,
+            unanswered: self.confirm_applied(index).await,
             password: None,
         })
     }
