@@ -44,4 +44,7 @@ pub struct ClusterCertificates {
     /// As in `CertificateRecord`.
     pub issuer: Option<String>,
     pub certificates: Vec<CertificateRecord>,
+    /// The connected peers that have a certificate of this CA, but no record.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unrecorded: Vec<String>,
 }

@@ -2,6 +2,7 @@
 //! references in the CLI process; the daemon receives only their contents.
 
 use std::cmp::Reverse;
+use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,8 +16,10 @@ use node_api::{
 };
 use node_config::GatewaySource;
 use node_control::call;
-use node_control::config::is_revision_conflict;
+use node_control::config::{discards_settings, is_revision_conflict};
 
+use super::pki::handover;
+use super::setup::questions::Questions;
 use super::{Context, config_files};
 
 /// The default timeout of `diff`, `apply` and `rollback`: long enough for the daemon to name the nodes that do not
@@ -95,10 +98,10 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
         }
         ConfigCommand::Apply { file, comment, base, if_revision } => {
             let (source, ca_dir) = load(&file, context)?;
-            // First, so that a certificate that was revoked in the directory is never accepted.
-            if let Some(dir) = ca_dir {
-                super::pki::import(&node_pki::directory::records(&dir)?, context)?;
+            if base.or(if_revision).is_none() && std::io::stdin().is_terminal() {
+                confirm_wider_access(&source, context)?;
             }
+            let _lock = handover::before_apply(ca_dir.as_deref(), context)?;
             let call =
                 call::ConfigApply { source: source.into(), comment, if_revision: base.or(if_revision) };
             match context.slow_call(call, CHANGE_TIMEOUT) {
@@ -119,6 +122,22 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
             print_applied(&applied, context)
         }
     }
+}
+
+/// Asks before a file that may be outdated discards settings, if anyone would gain access.
+fn confirm_wider_access(source: &GatewaySource, context: &Context) -> Result<(), UserError> {
+    let diff = context.slow_call(call::ConfigDiff { source: source.clone().into() }, CHANGE_TIMEOUT)?;
+    if !discards_settings(&diff.changes) || diff.access.iter().all(|it| it.gains.is_empty()) {
+        return Ok(());
+    }
+    let question =
+        format!("{}This discards settings in force, and widens access. Apply it? [y/N]", diff_text(&diff));
+    let is_yes = |answer: &str| Ok(matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes"));
+    if Questions::new(Some(&mut std::io::stdin().lock())).offer(&question, is_yes)? == Some(true) {
+        return Ok(());
+    }
+    Err(UserError::new(Exit::Dangerous, "nothing was changed")
+        .hint("pontoon config edit   (starts from the revision in force)"))
 }
 
 pub fn print_applied(applied: &ConfigApplied, context: &Context) -> Result<Exit, UserError> {

@@ -25,17 +25,17 @@ struct Guarded {
 }
 
 pub fn execute(args: &GuardArgs, context: &Context) -> Result<Exit, UserError> {
-    let (config, report) = super::run::read(&args.config)?;
-    let Some(config) = config else {
+    let read = super::run::read(&args.config).and_then(|(config, report)| {
+        config.ok_or_else(|| UserError::usage(format!("{}: {}", report.name, report.summary())))
+    });
+    let config = match read {
+        Ok(config) => config,
         // The daemon will not start either, so the host would forward in clear until the file is corrected.
-        let networks = counted(restore(Path::new(node_toml::DATA_DIR))? as u64, "network");
-        let what = format!(
-            "{}: {}; guarding {networks} from {}",
-            report.name,
-            report.summary(),
-            node_toml::DATA_DIR
-        );
-        return Err(UserError::usage(what).hint(format!("pontoon check {}", report.name)));
+        Err(error) => {
+            let networks = counted(restore(Path::new(node_toml::DATA_DIR))? as u64, "network");
+            let what = format!("{}; guarding {networks} from {}", error.what, node_toml::DATA_DIR);
+            return Err(UserError { what, ..error }.hint(format!("pontoon check {}", args.config.display())));
+        }
     };
     let networks = if config.is_witness() { 0 } else { restore(&config.data_dir)? };
     context.finish(&Guarded { networks }, text, |it| rows!(it => networks))

@@ -1,4 +1,4 @@
-//! `pontoon profile USER --for CLIENT`: writes the file that configures a user's device.
+//! `pontoon profile [USER] --for CLIENT`: writes the file that configures a user's device.
 
 use std::fs::File;
 use std::io::{IsTerminal as _, Read as _};
@@ -32,8 +32,9 @@ const OPENING_LEN: u64 = 256;
 
 #[derive(Debug, Args)]
 pub struct ProfileArgs {
-    /// The name under which the user logs in
-    pub user: String,
+    /// The name under which the user logs in [default: one profile for all users with passwords]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub user: Option<String>,
     /// The client: apple (also ios, macos), windows, android (the strongSwan app) or swanctl (also linux)
     #[arg(long = "for", value_enum, ignore_case = true, value_name = "CLIENT", hide_possible_values = true)]
     pub client: ClientKind,
@@ -66,10 +67,11 @@ pub struct ProfileArgs {
 pub fn execute(args: &ProfileArgs, context: &Context) -> Result<Exit, UserError> {
     // Before the call, so that no certificate is issued in vain.
     let path = destination(args, context.global.output)?;
+    let user = args.user.as_deref().unwrap_or_default();
     let ca = args.ca.as_deref().map(read_ca).transpose()?;
     let call = |password: Option<Secret>| -> Result<ProfileReply, UserError> {
         let call = call::Profile {
-            user: args.user.clone(),
+            user: user.to_owned(),
             client: args.client,
             connection: args.connection.clone(),
             server: args.server.clone(),
@@ -84,12 +86,12 @@ pub fn execute(args: &ProfileArgs, context: &Context) -> Result<Exit, UserError>
     let given = args.password_file.as_deref().map(|file| password::text_from_file(file, &context.out));
     let mut reply = call(given.transpose()?)?;
     if lacks_password(&reply.settings) && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
-        let typed = password::prompt(&format!("Password of {} (empty to add it later): ", args.user))?;
+        let typed = password::prompt(&format!("Password of {user} (empty to add it later): "))?;
         if !typed.is_empty() {
             reply = call(Some(typed))?;
         }
     }
-    let done = write(reply, &args.user, path.as_deref(), context)?;
+    let done = write(reply, user, path.as_deref(), context)?;
     for warning in &done.settings.warnings {
         context.out.warn(&format!("warning: {warning}"));
     }
@@ -107,7 +109,11 @@ fn lacks_password(settings: &ProfileSettings) -> bool {
 
 /// Returns the file to write, or `None` for stdout. Only an earlier profile is replaced.
 fn destination(args: &ProfileArgs, format: Format) -> Result<Option<PathBuf>, UserError> {
-    let stem = args.user.replace(|c: char| !c.is_alphanumeric() && !"@.-".contains(c), "_");
+    let stem = args
+        .user
+        .as_deref()
+        .unwrap_or("vpn")
+        .replace(|c: char| !c.is_alphanumeric() && !"@.-".contains(c), "_");
     let name = format!("{}.{}", stem.trim_start_matches(['.', '-']), args.client.extension());
     let path = match &args.out {
         None => PathBuf::from(name),
@@ -183,7 +189,8 @@ fn text(done: &ProfileWritten) -> String {
     let ProfileWritten { file, key_file, passphrase, settings } = done;
     let ProfileSettings { user, name, connection, server, server_id, .. } = settings;
     let place = if file == "-" { "the profile" } else { file };
-    let mut lines = vec![format!("wrote {place} for {user}, connection {connection}")];
+    let users = if user.is_empty() { "all users" } else { user };
+    let mut lines = vec![format!("wrote {place} for {users}, connection {connection}")];
     let mut detail = |label: &str, value: String| lines.push(format!("  {label:<10}  {value}"));
     detail("server", format!("{server} as {server_id}   (--server sets another address)"));
     for child in &settings.children {

@@ -13,6 +13,29 @@ use crate::source::referenced_files;
 use crate::{GatewaySource, compile_committed, rejection_error};
 
 impl GatewaySource {
+    /// Puts the certificates and keys of the revision in force in place of those that they have replaced. `history` begins with
+    /// that revision, and goes back. Returns the names of the certificates' files. A certificate that does not fit is left out.
+    pub fn keep_renewed(&mut self, history: &[GatewaySource]) -> Vec<String> {
+        let Some(current) = history.first() else { return Vec::new() };
+        let age = |chain: &Secret| history.iter().rposition(|it| it.files.values().any(|file| file == chain));
+        let (text, mut kept) = (self.toml.clone(), Vec::new());
+        let (model, current_model) = (Table::parse(&text).0, Table::parse(&current.toml).0);
+        let in_force = credential_files(&current_model);
+        let in_force: BTreeMap<&str, [&str; 2]> =
+            in_force.iter().flat_map(|(files, names)| names.iter().map(|name| (*name, *files))).collect();
+        for ([chain_file, _], connections) in credential_files(&model) {
+            let Some(files) = in_force.get(connections[0]) else { continue };
+            let [Some(chain), Some(key)] = files.map(|name| current.files.get(name)) else { continue };
+            if self.files.get(chain_file).and_then(age) > age(chain)
+                && let Ok(renewed) = self.with_certificate(chain, key, Some(connections[0]))
+            {
+                *self = renewed;
+                kept.push(chain_file.to_owned());
+            }
+        }
+        kept
+    }
+
     /// Returns a validated copy in which `chain` and `key`, both in PEM, replace the files of the connections whose
     /// `local.id` the new certificate names. If these have different files, `connection` must choose among them.
     pub fn with_certificate(
@@ -107,6 +130,23 @@ mod tests {
         let both = ["gw.pem", "gw.key"].map(|name| source.files[name].as_bytes()).concat();
         source.files.insert("both.pem".to_owned(), Secret::from(both));
         source
+    }
+
+    #[test]
+    fn only_a_certificate_that_was_replaced_gives_way() {
+        let old = stored(&[["a", "gw.pem", "gw.key"]], "");
+        let files = with_all_files("").files;
+        let new = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
+        for (what, applied, history, expected) in [
+            ("an outdated file", &old, vec![&new, &old], &new),
+            ("a renewal", &new, vec![&old], &new),
+            ("the same after a rollback", &new, vec![&old, &new, &old], &new),
+            ("an unchanged file after a rollback", &old, vec![&old, &new, &old], &old),
+        ] {
+            let mut source = applied.clone();
+            let kept = source.keep_renewed(&Vec::from_iter(history.into_iter().cloned()));
+            assert_eq!((&source, kept.len()), (expected, usize::from(applied != expected)), "{what}");
+        }
     }
 
     #[test]

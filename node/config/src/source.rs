@@ -17,6 +17,7 @@ use ipsec::policy::{Dialect, Gateway};
 use node_api as api;
 use node_api::error::UserError;
 use node_io::clock::{Clock, SystemClock};
+use toml_parser::lexer::TokenKind;
 
 use super::gateway_toml::{Context, validate};
 use super::{ipsec_conf, limits, swanctl};
@@ -161,17 +162,24 @@ impl GatewaySource {
         validate(self, model, notes, context)
     }
 
-    /// Returns the text with every inline secret replaced by its fingerprint.
+    /// Returns the text with every inline secret replaced by its fingerprint, and without the comments, which may hold earlier ones.
     pub fn redacted(&self, key: &Secret) -> String {
+        let secrets = inline_secrets(&Table::parse(&self.toml).0).into_iter().map(|span| (span, true));
+        let mut hidden: Vec<_> = secrets.chain(comments(&self.toml).map(|span| (span, false))).collect();
+        hidden.sort_by_key(|(span, _)| span.start);
         let mut text = String::new();
         let mut end = 0;
-        for span in inline_secrets(&Table::parse(&self.toml).0) {
+        for (span, is_secret) in hidden {
             let Some((before, secret)) = self.toml.get(end..span.start).zip(self.toml.get(span.clone()))
             else {
                 continue;
             };
             text.push_str(before);
-            text.push_str(&format!("\"<secret {}>\"", fingerprint(key, secret.as_bytes())));
+            if is_secret {
+                text.push_str(&format!("\"<secret {}>\"", fingerprint(key, secret.as_bytes())));
+            } else {
+                text.push_str("# <comment>");
+            }
             end = span.end;
         }
         text.push_str(self.toml.get(end..).unwrap_or_default());
@@ -215,20 +223,34 @@ pub(super) fn fingerprint(key: &Secret, bytes: &[u8]) -> String {
     hex::encode(&digest.as_bytes()[..6])
 }
 
-/// Reads a configuration file as UTF-8.
+/// Returns the locations of the comments in TOML text, which need not be valid.
+fn comments(text: &str) -> impl Iterator<Item = Range<usize>> {
+    let tokens = toml_parser::Source::new(text).lex();
+    tokens.filter(|it| it.kind() == TokenKind::Comment).map(|it| it.span().start()..it.span().end())
+}
+
+/// Reads a configuration file as UTF-8. Its comments may be in another encoding.
 pub fn read_text(path: &Path) -> Result<String, UserError> {
     let read_error = |why: String| UserError::usage(format!("cannot read {}", path.display())).why(why);
     let bytes = read_bounded(path, TEXT_LEN_MAX).map_err(read_error)?;
     let text = String::from_utf8(bytes).or_else(|error| {
-        // strongSwan reads bytes, so its files often have comments in another encoding.
         let decoded = crate::files::decode(error.as_bytes());
+        // The readers of strongSwan's files report invalid bytes themselves.
         if swanctl::is_swanctl(&decoded) || ipsec_conf::is_ipsec_conf(path, &decoded) {
             return Ok(decoded);
         }
-
-        let line =
-            error.as_bytes()[..error.utf8_error().valid_up_to()].iter().filter(|c| **c == b'\n').count() + 1;
-        Err(read_error(format!("line {line} is not UTF-8")))
+        let comments: Vec<_> = comments(&decoded).collect();
+        let is_in_comment = |at: &usize| {
+            comments.get(comments.partition_point(|it| it.end <= *at)).is_some_and(|it| it.contains(at))
+        };
+        let invalid =
+            decoded.match_indices(crate::files::INVALID).map(|(at, _)| at).find(|at| !is_in_comment(at));
+        match invalid {
+            Some(at) => {
+                Err(read_error(format!("line {} is not UTF-8", decoded[..at].matches('\n').count() + 1)))
+            }
+            None => Ok(decoded),
+        }
     })?;
     ipsec_conf::refuse_secrets(path, &text)?;
     Ok(text)
@@ -453,7 +475,9 @@ psk = { file = "y.psk" }
         let why = |path: &Path| GatewaySource::load(path).unwrap_err().why.unwrap();
         assert_eq!(why(&path), "no such file");
         assert_eq!(why(dir.path()), "it is a directory");
-        fs::write(&path, b"a = 1\nb = \"\xff\"\n").unwrap();
+        fs::write(&path, b"a = 1 # B\xfcro\n").unwrap();
+        assert_eq!(read_text(&path).unwrap(), "a = 1 # B\u{fffd}ro\n");
+        fs::write(&path, b"a = 1 # \xff\nb = \"#\xff\"\n").unwrap();
         assert_eq!(why(&path), "line 2 is not UTF-8");
         fs::write(&path, vec![b'#'; TEXT_LEN_MAX + 1]).unwrap();
         assert!(why(&path).contains("exceeds"));
@@ -464,9 +488,14 @@ psk = { file = "y.psk" }
         let source = GatewaySource { toml: TEXT.to_owned(), files: BTreeMap::new() };
         let shown = source.redacted(&key());
         assert!(
-            !shown.contains("hunter") && shown.contains("psk = \"<secret ") && shown.contains("# a comment")
+            !shown.contains("hunter") && shown.contains("psk = \"<secret ") && !shown.contains("a comment")
         );
         assert!(shown.starts_with("version = 1\n") && shown.ends_with("psk = { file = \"y.psk\" }\n"));
+        let toml = "# psk = 'hunter1'\nid = \"a#b\" # was hunter2\nx = '''\n# text\n'''\n".to_owned();
+        assert_eq!(
+            GatewaySource { toml, files: BTreeMap::new() }.redacted(&key()),
+            "# <comment>\nid = \"a#b\" # <comment>\nx = '''\n# text\n'''\n"
+        );
         for text in [
             TEXT.to_owned(),
             "[secrets.x]\npsk = \"hunter2".to_owned(),

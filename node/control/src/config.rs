@@ -16,7 +16,10 @@ use tokio::time::timeout;
 use super::backend::{Backend, ControlResult};
 use super::radius_restrictions::{self, Support};
 use super::wire::ExportContent;
+use crate::outdated::{gains, keep_renewed};
 use crate::{Handle, call};
+
+pub use crate::outdated::discards_settings;
 
 /// How long a read waits for a majority to confirm that this node is up to date.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -131,12 +134,14 @@ impl<B: ConfigStore> Handle<call::ConfigShow> for B {
 
 impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
     async fn handle(&self, call::ConfigDiff { source }: call::ConfigDiff) -> ControlResult<api::ConfigDiff> {
+        let (source, kept) = keep_renewed(self, with_path_rules(self, source.into())).await?;
         let Change { previous, changes, gateway, crls, .. } =
-            Change::new(self, with_path_rules(self, source.into()), CrlRemoval::Allowed).await?;
+            Change::new(self, source, CrlRemoval::Allowed).await?;
         let api::ConfigPreview { impact, mut conflicts, mut notices } =
             self.config_preview(gateway.clone()).await?;
         conflicts.extend(crls.conflicts);
         notices.extend(crls.notices);
+        notices.extend(kept);
         let access = self.access_changes(gateway).await?;
         Ok(api::ConfigDiff { access, revision: previous, changes, impact: Some(impact), conflicts, notices })
     }
@@ -146,7 +151,11 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
     async fn handle(&self, call: call::ConfigApply) -> ControlResult<api::ConfigApplied> {
         let call::ConfigApply { source, comment, if_revision } = call;
         let caught_up = self.catch_up().await;
-        let mut source = with_path_rules(self, source.into());
+        // A source that names its base is no outdated file.
+        let may_be_outdated = if_revision.is_none();
+        let source = with_path_rules(self, source.into());
+        let (mut source, mut notices) =
+            if may_be_outdated { keep_renewed(self, source).await? } else { (source, Vec::new()) };
         radius_restrictions::mark(&mut source);
         let change = Change::new(self, source.clone(), CrlRemoval::Allowed).await?;
         caught_up?;
@@ -156,12 +165,17 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
         if let Some(wanted) = if_revision.filter(|wanted| *wanted != previous) {
             return Err(revision_conflict(previous, wanted));
         }
-        if change.is_stored(&source).await? {
-            let mut applied = change.commit(self, |_| self.config_confirm(previous)).await?;
-            applied.notices.extend(comment.map(|_| "the comment was not stored".to_owned()));
-            return Ok(applied);
+        if may_be_outdated && discards_settings(&change.changes) {
+            notices.extend(gains(&self.access_changes(change.gateway.clone()).await?));
         }
-        change.commit(self, |gateway| self.config_apply(source, gateway, comment, Some(previous))).await
+        let mut applied = if change.is_stored(&source).await? {
+            notices.extend(comment.map(|_| "the comment was not stored".to_owned()));
+            change.commit(self, |_| self.config_confirm(previous)).await?
+        } else {
+            change.commit(self, |gateway| self.config_apply(source, gateway, comment, Some(previous))).await?
+        };
+        applied.notices.extend(notices);
+        Ok(applied)
     }
 }
 

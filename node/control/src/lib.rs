@@ -19,6 +19,7 @@ pub mod http;
 mod http_connections;
 pub mod https;
 mod limits;
+mod outdated;
 pub mod radius_restrictions;
 mod route;
 mod row;

@@ -143,6 +143,9 @@ pub struct ImportedUser {
     pub addresses: Option<Vec<std::net::IpAddr>>,
     #[serde(default)]
     pub settings: node_api::UserSettings,
+    /// Only spaces have separated some of the groups, which may instead be the words of one name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub groups_split_at_spaces: bool,
 }
 
 /// The reply to `call::ListCertificates`.

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crypto::Secret;
 use crypto::container::{Contents, put_leaf_first};
@@ -12,6 +12,7 @@ use ipsec::types::Millis;
 use node_api::error::{UserError, describe_io_error};
 use node_config::NodeConfig;
 use node_control::ControlResult;
+use node_observe::{HealthCode, Observe};
 use raft::state::State;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::Mutex;
@@ -20,8 +21,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::version::TLS13;
 
-/// The files are read again for a connection that arrives this long after the last reading.
-const RELOAD_AFTER: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 const FILE_LEN_MAX: u64 = 1 << 20;
 /// A new certificate is issued in each period, and is valid from the previous period to the next.
 const PERIOD_S: u64 = 90 * 86_400;
@@ -30,14 +30,8 @@ const ADDRESSES_MAX: usize = 64;
 
 #[derive(Default)]
 pub struct ApiCertificates {
-    loaded: Mutex<Option<Loaded>>,
+    loaded: Mutex<Option<Arc<ServerConfig>>>,
     issued: Mutex<Issued>,
-}
-
-struct Loaded {
-    config: Arc<ServerConfig>,
-    read_at: Instant,
-    has_failed: bool,
 }
 
 #[derive(Default)]
@@ -49,22 +43,32 @@ struct Issued {
 
 impl ApiCertificates {
     /// Returns the TLS configuration with `api_cert` and `api_key`. Fails only if they have never been usable.
-    pub async fn load(&self, files: &[PathBuf; 2]) -> ControlResult<Arc<ServerConfig>> {
-        let mut loaded = self.loaded.lock().await;
-        let (config, has_failed) = match &*loaded {
-            None => (read_config(files).await?, false),
-            Some(last) if last.read_at.elapsed() < RELOAD_AFTER => return Ok(last.config.clone()),
-            Some(last) => match read_config(files).await {
-                Ok(config) => (config, false),
-                Err(error) => {
-                    if !last.has_failed {
-                        tracing::warn!(why = error.why, "{}; keeping the previous certificate", error.what);
-                    }
-                    (last.config.clone(), true)
-                }
-            },
-        };
-        Ok(loaded.insert(Loaded { config, read_at: Instant::now(), has_failed }).config.clone())
+    pub async fn loaded(&self) -> ControlResult<Arc<ServerConfig>> {
+        self.loaded.lock().await.clone().ok_or_else(|| UserError::failed("api_cert has never been usable"))
+    }
+
+    /// Reads the files. If they are unusable, it raises a health code and keeps the previous certificate.
+    pub async fn reload(&self, files: &[PathBuf; 2], observe: &Observe) {
+        match read_config(files).await {
+            Ok(config) => {
+                *self.loaded.lock().await = Some(config);
+                observe.clear(HealthCode::ApiCertificate);
+            }
+            Err(UserError { what, why, .. }) => {
+                observe.raise(
+                    HealthCode::ApiCertificate,
+                    format!("{what}: {}", why.as_deref().unwrap_or("see node.toml")),
+                );
+            }
+        }
+    }
+
+    /// Follows the files. Runs until dropped.
+    pub async fn watch(&self, files: &[PathBuf; 2], observe: &Observe) {
+        loop {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            self.reload(files, observe).await;
+        }
     }
 
     /// Returns the TLS configuration with a certificate of the cluster's CA for the address `local`.

@@ -1,5 +1,8 @@
 //! A CA in a directory, which needs no daemon: its certificate, its key, its CRL and the records of what it has issued.
+//!
+//! While a cluster issues from the CA, only that cluster has all records. The file `in-cluster` then names it.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -17,6 +20,7 @@ pub const CERTIFICATE: &str = "ca.pem";
 pub const KEY: &str = "ca.key";
 pub const CRL: &str = "ca.crl";
 pub const RECORDS: &str = "issued.json";
+pub const IN_CLUSTER: &str = "in-cluster";
 
 /// The size limit of each of these files, in bytes.
 const FILE_LEN_MAX: u64 = 64 << 20;
@@ -28,6 +32,8 @@ pub struct Directory {
     pub authority: Authority,
     /// Oldest first.
     pub records: Vec<IssuedCertificate>,
+    /// The cluster to which the records were handed over.
+    pub cluster: Option<String>,
     _lock: File,
 }
 
@@ -56,7 +62,7 @@ impl Directory {
         files::write(&path.join(KEY), key.as_bytes(), SECRET)?;
         files::write(&path.join(CERTIFICATE), certificate.as_bytes(), PUBLIC)?;
         let mut directory = Directory::read(path, lock)?;
-        directory.revoke(&[], now_s)?;
+        directory.record(&[], now_s)?;
         Ok(directory)
     }
 
@@ -76,7 +82,10 @@ impl Directory {
         let (certificate, key) = (read(&path.join(CERTIFICATE))?, read(&path.join(KEY))?);
         let authority = Authority::load(without_bom(&certificate), without_bom(&key))
             .map_err(|why| UserError::usage(format!("cannot use the CA in {}", path.display())).why(why))?;
-        Ok(Directory { path: path.to_owned(), authority, records: records(path)?, _lock: lock })
+        let marker =
+            Some(path.join(IN_CLUSTER)).filter(|it| files::exists(it)).map(|it| read(&it)).transpose()?;
+        let cluster = marker.map(|it| String::from_utf8_lossy(without_bom(&it)).trim().to_owned());
+        Ok(Directory { path: path.to_owned(), authority, records: records(path)?, cluster, _lock: lock })
     }
 
     /// Issues and records a certificate.
@@ -88,13 +97,17 @@ impl Directory {
         Ok(issued)
     }
 
-    /// Marks the certificates with the serial numbers of `revoked`, and writes a new CRL.
-    pub fn revoke(&mut self, revoked: &[IssuedCertificate], now_s: u64) -> Result<(), UserError> {
-        for record in
-            self.records.iter_mut().filter(|it| revoked.iter().any(|other| other.serial == it.serial))
-        {
-            record.revoked_at.get_or_insert(now_s);
-        }
+    /// Ends the handover, with the cluster's records of this CA.
+    pub fn take_back(&mut self, records: &[IssuedCertificate], now_s: u64) -> Result<(), UserError> {
+        self.record(records, now_s)?;
+        let marker = self.path.join(IN_CLUSTER);
+        self.cluster = None;
+        std::fs::remove_file(&marker).map_err(|error| files::write_error(&marker, &error))
+    }
+
+    /// Adds records and revocations, and writes a new CRL.
+    pub fn record(&mut self, records: &[IssuedCertificate], now_s: u64) -> Result<(), UserError> {
+        self.records = merged(&self.records, records);
         // The CRL first: a record that is not marked yet can be revoked again.
         files::write(&self.path.join(CRL), self.authority.crl(&self.records, now_s)?.as_bytes(), PUBLIC)?;
         self.save()
@@ -106,6 +119,26 @@ impl Directory {
             .map_err(|error| UserError::failed("cannot serialize the certificate records").why(error))?;
         files::write(&self.path.join(RECORDS), (text + "\n").as_bytes(), PUBLIC)
     }
+}
+
+/// Notes in the directory `path` that `cluster` has taken over its records.
+pub fn hand_over(path: &Path, cluster: &str) -> Result<(), UserError> {
+    files::write(&path.join(IN_CLUSTER), format!("{cluster}\n").as_bytes(), PUBLIC)
+}
+
+/// Returns the records of one CA from two stores, oldest first. A certificate is revoked if either store says so.
+pub fn merged(own: &[IssuedCertificate], others: &[IssuedCertificate]) -> Vec<IssuedCertificate> {
+    let mut all = own.to_vec();
+    let mut positions: BTreeMap<&[u8], usize> = own.iter().map(|it| &it.serial[..]).zip(0..).collect();
+    for other in others {
+        let at = *positions.entry(&other.serial).or_insert(all.len());
+        match all.get_mut(at) {
+            Some(known) => known.revoked_at = known.revoked_at.or(other.revoked_at),
+            None => all.push(other.clone()),
+        }
+    }
+    all.sort_by_key(|it| it.issued_at);
+    all
 }
 
 /// Reads the records in the directory `path`. There are none if it has no such file.
@@ -120,7 +153,8 @@ pub fn records(path: &Path) -> Result<Vec<IssuedCertificate>, UserError> {
     file.certificates.iter().map(record::from_json).collect::<Result<_, _>>().map_err(invalid)
 }
 
-fn lock(path: &Path) -> Result<File, UserError> {
+/// Makes other processes wait to open the directory until the result is dropped.
+pub fn lock(path: &Path) -> Result<File, UserError> {
     File::open(path).and_then(|dir| dir.lock().map(|()| dir)).map_err(|error| {
         UserError::failed(format!("cannot lock {}", path.display())).why(describe_io_error(&error))
     })

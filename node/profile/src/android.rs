@@ -25,7 +25,7 @@ pub(super) fn write(profile: &Profile) -> String {
     };
     let mut document = json!({
         "uuid": profile.uuid("android"),
-        "name": format!("{} ({})", profile.name, profile.user),
+        "name": profile.title(),
         "type": kind,
         "remote": { "addr": server.address, "id": identity(&server.id) },
         "local": {},
@@ -49,14 +49,14 @@ pub(super) fn write(profile: &Profile) -> String {
     let local = &mut document["local"];
     // The identity defaults to the user name, or to the certificate's subject.
     let is_default = match profile.auth.uses_password() {
-        true => profile.id == Identity::parse(&profile.user),
+        true => profile.user.is_empty() || profile.id == Identity::parse(&profile.user),
         false => profile.id.kind == IdKind::Dn,
     };
     if !is_default {
         local["id"] = identity(&profile.id).into();
     }
-    if profile.auth.uses_password() {
-        local["eap_id"] = profile.user.as_str().into();
+    if let Some(name) = profile.login_name() {
+        local["eap_id"] = name.into();
     }
     if let Some(password) = &profile.password {
         local["shared_secret"] = text_of(password).into();

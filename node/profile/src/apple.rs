@@ -45,7 +45,7 @@ pub(super) fn write(profile: &Profile) -> String {
         let content = vec![("PayloadContent", Value::Data(credential.pkcs12.clone()))];
         payloads.push(payload(profile, PKCS12, &profile.user, content));
     }
-    let title = format!("{} ({})", profile.name, profile.user);
+    let title = profile.title();
     let all = payload(profile, "Configuration", &title, vec![("PayloadContent", Value::Array(payloads))]);
     let mut xml = format!(
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
@@ -95,7 +95,7 @@ fn ikev2(profile: &Profile) -> Entries {
         ike(&profile.preferred_ike.unwrap_or(profile.ike)).map(|it| ("IKESecurityAssociationParameters", it)),
     );
     entries.extend(esp(child).map(|it| ("ChildSecurityAssociationParameters", it)));
-    entries.extend(profile.auth.uses_password().then(|| ("AuthName", text(&profile.user))));
+    entries.extend(profile.login_name().map(|name| ("AuthName", text(name))));
     entries.extend(profile.password.as_ref().map(|password| ("AuthPassword", text(text_of(password)))));
     entries.extend(profile.psk.as_ref().map(|key| ("SharedSecret", text(text_of(key)))));
     entries

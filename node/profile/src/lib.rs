@@ -40,6 +40,7 @@ const MARK: &str = "Written by pontoon profile";
 /// What the administrator asked for.
 #[derive(Clone, Debug)]
 pub struct Request {
+    /// Empty for a profile that all users with passwords share.
     pub user: String,
     pub client: ClientKind,
     pub connection: Option<String>,
@@ -135,7 +136,28 @@ pub struct Written {
     pub passphrase: Option<Secret>,
 }
 
+impl Request {
+    fn is_shared(&self) -> bool {
+        self.user.is_empty()
+    }
+
+    /// Names the user in a message.
+    fn users(&self) -> &str {
+        if self.is_shared() { "all users" } else { &self.user }
+    }
+}
+
 impl Profile {
+    /// Returns the name with which the user logs in, unless the client is to ask for it.
+    fn login_name(&self) -> Option<&str> {
+        Some(self.user.as_str()).filter(|user| self.auth.uses_password() && !user.is_empty())
+    }
+
+    /// Returns the name that the device shows.
+    fn title(&self) -> String {
+        if self.user.is_empty() { self.name.clone() } else { format!("{} ({})", self.name, self.user) }
+    }
+
     /// Derives the profile. The error says what to change if the client cannot use any connection.
     pub fn new(request: &Request, sources: Sources<'_>) -> Result<Profile, UserError> {
         select::profile(request, sources)

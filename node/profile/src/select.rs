@@ -20,6 +20,9 @@ use super::{Profile, Request, Sources, Tunnel, algorithms, apple, plain_name};
 /// The longest user name in bytes (RFC 2759, 4).
 const USER_LEN_MAX: usize = 256;
 
+/// The IKE identity in a profile for all users. The gateway knows a user by the EAP identity.
+const SHARED_IDENTITY: &str = "vpn-user";
+
 /// The number of connections that an error names.
 const LISTED_MAX: usize = 10;
 
@@ -39,11 +42,12 @@ pub(super) fn profile(request: &Request, sources: Sources<'_>) -> Result<Profile
     let (user, client, gateway) = (&request.user, request.client, sources.gateway);
     // An identity is displayed unchanged only if all its characters are visible.
     let shown = Identity { kind: IdKind::Fqdn, data: user.clone().into_bytes() }.to_string();
-    if user.is_empty() || user.len() > USER_LEN_MAX || shown != *user {
+    if !request.is_shared() && (user.len() > USER_LEN_MAX || shown != *user) {
         return Err(UserError::usage(format!("{user:?} is not a valid user name")).why(format!(
             "expected 1 to {USER_LEN_MAX} bytes of visible characters, without a space at either end"
         )));
     }
+    check_shared(request)?;
     check_always_on(request)?;
     let fit = choose(request, gateway)?;
     check_password(request, sources, &fit)?;
@@ -60,8 +64,11 @@ pub(super) fn profile(request: &Request, sources: Sources<'_>) -> Result<Profile
     let is_leased = |ip: IpAddr| if ip.is_ipv4() { families.0 } else { families.1 };
     let tunnels = tunnels(client, gateway, (connection, &ike), is_leased, &mut warnings)?;
     if let Some(other) = gateway.tried_before(connection, &ids, ike) {
-        warnings
-            .push(format!("the gateway tries connection {} first, which also matches {user}", other.name));
+        warnings.push(format!(
+            "the gateway tries connection {} first, which also matches {}",
+            other.name,
+            request.users()
+        ));
     }
     if !ike.additional.is_none() || tunnels.iter().any(|tunnel| !tunnel.esp.additional.is_none()) {
         let release = if client == ClientKind::Apple { "macOS 26 or iOS 26" } else { "strongSwan 6" };
@@ -112,6 +119,17 @@ pub(super) fn profile(request: &Request, sources: Sources<'_>) -> Result<Profile
     })
 }
 
+/// Refuses a profile without a user if the client cannot ask for the name and the password.
+fn check_shared(request: &Request) -> Result<(), UserError> {
+    let what = match request.client {
+        _ if !request.is_shared() => return Ok(()),
+        ClientKind::Swanctl => "swanctl cannot ask for a user name",
+        _ if request.password.is_some() => "a profile for all users cannot contain a password",
+        _ => return Ok(()),
+    };
+    Err(UserError::usage(what).hint("name the user: pontoon profile USER --for CLIENT"))
+}
+
 /// Refuses `--always-on` for a format without such a setting.
 fn check_always_on(request: &Request) -> Result<(), UserError> {
     let instead = match request.client {
@@ -129,7 +147,7 @@ fn check_always_on(request: &Request) -> Result<(), UserError> {
 
 /// Returns the named connection, or else the only one that fits.
 fn choose<'a>(request: &Request, gateway: &'a Gateway) -> Result<Fit<'a>, UserError> {
-    let (user, product) = (&request.user, request.client.product());
+    let (user, product) = (request.users(), request.client.product());
     if let Some(name) = &request.connection {
         let connection = gateway.connection(name).ok_or_else(|| {
             UserError::not_found(format!("there is no connection {name:?}")).hint("pontoon config show")
@@ -169,9 +187,18 @@ fn fit<'a>(
     if connection.needs_raw_key() {
         return Err("it uses raw public keys, which a profile cannot carry");
     }
-    let ids = gateway
-        .client_identities(connection, &request.user)
-        .ok_or("its remote.id does not admit this name")?;
+    let ids = if !request.is_shared() {
+        gateway
+            .client_identities(connection, &request.user)
+            .ok_or("its remote.id does not admit this name")?
+    } else if !matches!(connection.remote_auth, Auth::Eap | Auth::Radius(_)) || connection.uses_psk() {
+        return Err("its users need a certificate or a key, and so a profile each");
+    } else if !connection.remote_id.is_any(gateway.matching) {
+        return Err("its remote.id needs the user's name in the profile");
+    } else {
+        let id = Identity::parse(SHARED_IDENTITY);
+        ClientIdentities { claimed: id.clone(), authenticated: id }
+    };
     let auth = match connection.remote_auth {
         Auth::Psk => ClientAuth::Psk,
         Auth::Certificate(_) => ClientAuth::Cert,
@@ -237,7 +264,7 @@ fn check_password(request: &Request, sources: Sources<'_>, fit: &Fit<'_>) -> Res
     let user = &request.user;
     let known =
         sources.managed_password.or_else(|| sources.gateway.client_password(fit.connection, &fit.ids));
-    if fit.auth == ClientAuth::EapMschapv2 && known.is_none() {
+    if fit.auth == ClientAuth::EapMschapv2 && known.is_none() && !request.is_shared() {
         return Err(UserError::not_found(format!("there is no user {user}"))
             .hint("pontoon user add NAME")
             .hint("pontoon user list"));

@@ -174,7 +174,7 @@ fn requests_that_cannot_work_are_refused() {
         (STAFF, user("bob"), Exit::NotFound, "there is no user bob"),
         (STAFF, user("a\nb"), Exit::Usage, "not a valid user name"),
         (STAFF, user("\u{202e}a"), Exit::Usage, "not a valid user name"),
-        (STAFF, user(""), Exit::Usage, "not a valid user name"),
+        (STAFF, user(" "), Exit::Usage, "not a valid user name"),
         (STAFF, password(Apple, "guess"), Exit::Usage, "not the password of alice"),
         (STAFF, password(Windows, "wonderland"), Exit::Usage, "Windows asks for it"),
         (STAFF, server(Swanctl, "a }"), Exit::Usage, "not a host name"),
@@ -381,4 +381,18 @@ fn strongswan_identities_keep_their_type() {
     ] {
         assert_eq!(swanctl::identity(&Identity { kind, data: data.into() }), expected);
     }
+}
+
+#[test]
+fn profile_without_a_user_leaves_the_name_to_the_client() {
+    let shared = |client| Request { user: String::new(), ..request(client) };
+    for (client, setting) in [(Apple, "AuthName"), (Android, "eap_id"), (Windows, "sign in as")] {
+        let has_name = |request| {
+            let written = derive(&format!("{STAFF}{SECOND}"), &request).unwrap();
+            String::from_utf8_lossy(written.content.as_bytes()).contains(setting)
+        };
+        let own = Request { connection: Some("staff".into()), ..request(client) };
+        assert_eq!([has_name(own), has_name(shared(client))], [true, false], "{client:?}");
+    }
+    assert_eq!(derive(STAFF, &shared(Swanctl)).unwrap_err().exit, Exit::Usage);
 }

@@ -60,6 +60,9 @@ pub(super) fn write(profile: &Profile) -> String {
     script += REMOVE_OLD;
     script += &connection(profile);
     script += match profile.auth.uses_password() {
+        true if profile.user.is_empty() => {
+            "\nWrite-Host \"Added the VPN connection $name. Connect in Settings, VPN, and sign in with your name.\"\n"
+        }
         true => {
             "\nWrite-Host \"Added the VPN connection $name. Connect in Settings, VPN, and sign in as $user.\"\n"
         }

@@ -210,7 +210,13 @@ fn replace_certificates(cluster: &mut Cluster, edge: Edge) -> Result {
         }
         eventually(TIMEOUT, || remote(cluster, edge, "viewer", "status", 0)).context(name)?;
     }
-    Ok(())
+    let other = Ca::root("other").issue("api", &["api"], Key::P256);
+    std::fs::write(cluster.path("tls/api.key"), other.key)?;
+    cluster.node(edge).wait_health("api-certificate", Some("not a certificate and its key"), TIMEOUT)?;
+    remote(cluster, edge, "viewer", "status", 0).context("the previous certificate")?;
+    cluster.kill(edge)?;
+    cluster.restart_and_wait(edge)?;
+    cluster.node(edge).wait_raised("api-certificate", "warning")
 }
 
 /// Delays a member's start beyond its first health checks, with a pipe in place of the API's key.

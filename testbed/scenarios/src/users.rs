@@ -7,6 +7,7 @@ use crypto::Secret;
 use node_api::UserAction;
 use node_control::wire::HexSecret;
 use node_control::{Client, call};
+use testbed_net::world::cluster::DiskFault;
 use testbed_net::world::pontoon::program;
 use testbed_support::parallel::parallel_map;
 
@@ -211,6 +212,7 @@ fn come_and_go(env: &TestEnv) -> Result {
     office.log_in(ALICE, ALICE, PASSWORD)?;
     let changed = second.cli_ok(&["user", "set", ALICE, "--group", "guests"])?;
     expect_text(&changed, &["undo:  pontoon user set alice --group sales --group staff\n"])?;
+    expect_text(&changed, &["no access rule names the group guests"])?;
     ensure!(alice()?["last_login_at"].is_string() && alice()?["tunnels"] == 1, "{}", alice()?);
     expect_text(&third.cli_ok(&["user", "list"])?, &["guests", "active", "LAST LOGIN"])?;
     find_alice(&office, first)?;
@@ -239,7 +241,24 @@ fn come_and_go(env: &TestEnv) -> Result {
     eventually(TIMEOUT, || {
         expect_text(&first.cli(&["-o", "tsv", "diagnose", "=1+1"])?.stdout, &["\t'=1+1\t"])
     })?;
+    import_beside_slow_follower(&office)?;
     cluster.digests().map(drop)
+}
+
+/// A follower with a slow disk costs no password. The words of one group's name are not read as two groups.
+fn import_beside_slow_follower(office: &Office) -> Result {
+    let cluster = &office.fixture.cluster;
+    let (leader, file) = (cluster.leader()?, cluster.path("users.csv").display().to_string());
+    let (node, command) = (cluster.node(leader), ["user", "import", &file, "--generate"]);
+    let rules = without_secrets(&office.gateway).replace("eap_only", "access = 'rules'\neap_only");
+    node.apply(&format!("{rules}[access.crm]\ngroups = ['sales']\nto = ['10.10.0.5']\n"))?;
+    std::fs::write(&file, "name,groups\ncarol,Former Sales\n")?;
+    expect_exit(node, &command, USAGE, "may be the words of one name")?;
+    std::fs::write(&file, "name,groups\ncarol,Sales\n")?;
+    let _fault =
+        cluster.inject_disk_fault(cluster.others(leader)[0], DiskFault::Slow(Duration::from_secs(3)))?;
+    ensure!(node.json(&command)?["passwords"]["carol"].is_string(), "the password is lost");
+    Ok(())
 }
 
 /// Imports alice and bob, and returns the generated password of bob.
@@ -260,6 +279,11 @@ fn import(cluster: &Cluster, node: &Pontoon) -> Result<String> {
     expect_exit(node, &command, USAGE, "--ignore-column Department")?;
     let again = node.json(&[&command[..], &["--ignore-column", "Department"]].concat())?;
     ensure!(again["updated"] == json!([ALICE, BOB]) && again["passwords"] == json!({}), "{again}");
+    // Bob takes the address before Alice's row gives it up, and then returns it.
+    for (first, second) in [(BOB, ALICE), (ALICE, BOB)] {
+        std::fs::write(&file, format!("name,address\n{first},{FIXED}\n{second},\n"))?;
+        node.cli_ok(&command)?;
+    }
     Ok(imported["passwords"][BOB].as_str().context("no generated password")?.to_owned())
 }
 

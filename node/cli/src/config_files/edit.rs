@@ -20,6 +20,7 @@ use super::directory;
 use super::export::{Revision, fetch};
 use crate::Context;
 use crate::config::{CHANGE_TIMEOUT, base_error, diff_text, load, print_applied};
+use crate::pki::handover;
 use crate::setup::questions::Questions;
 
 /// The output if nothing is applied, with the field names of `ConfigApplied`.
@@ -65,9 +66,9 @@ fn apply(
     let mut stdin = std::io::stdin().lock();
     let is_terminal = stdin.is_terminal();
     let mut questions = Questions::new(is_terminal.then_some(&mut stdin as &mut dyn BufRead));
-    let source = loop {
+    let (source, ca_dir) = loop {
         match load(file, context) {
-            Ok((source, _)) => break source,
+            Ok(loaded) => break loaded,
             Err(error) if error.exit != Exit::Usage => return Err(error),
             Err(error) if questions.confirm(&format!("{error}\nEdit it again?"))? != Some(true) => {
                 return Err(error);
@@ -84,6 +85,7 @@ fn apply(
             return Ok(None);
         }
     }
+    let _lock = handover::before_apply(ca_dir.as_deref(), context)?;
     let call = call::ConfigApply { source: source.into(), comment, if_revision: Some(base) };
     context.slow_call(call, CHANGE_TIMEOUT).map(Some).map_err(base_error)
 }

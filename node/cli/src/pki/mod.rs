@@ -1,5 +1,6 @@
 //! `pontoon pki`: creates a CA, and issues, renews, lists and revokes certificates.
 
+pub(super) mod handover;
 pub(super) mod outputs;
 mod store;
 
@@ -17,8 +18,7 @@ use node_pki::{CA_DAYS, DAYS, check_request, record};
 use outputs::Outputs;
 use raft_state::IssuedCertificate;
 use serde::Serialize;
-pub(super) use store::import;
-use store::{DEFAULT_DIR, Source, Store};
+use store::{DEFAULT_DIR, Purpose, Source, Store};
 
 use super::Context;
 
@@ -133,10 +133,16 @@ pub fn execute(PkiArgs { dir, command }: PkiArgs, context: &Context) -> Result<E
             let kind = if gateway { CertificateKind::Gateway } else { CertificateKind::User };
             let request = CertificateRequest { name, kind, alternative_names: san, days: options.days };
             check_request(&request)?;
-            issue(Store::open(dir, Some(&request.name), true, context)?, &request, &options, false, context)
+            issue(
+                Store::open(dir, Some(&request.name), Purpose::Issue, context)?,
+                &request,
+                &options,
+                false,
+                context,
+            )
         }
         PkiCommand::Renew { name, options } => {
-            let store = Store::open(dir, Some(&name), true, context)?;
+            let store = Store::open(dir, Some(&name), Purpose::Issue, context)?;
             let newest = store.named(&name)?.iter().rfind(|it| it.revoked_at.is_none()).ok_or_else(|| {
                 UserError::failed(format!("every certificate of {name} is revoked"))
                     .hint(format!("pontoon pki issue {name}   (admits the name again)"))
@@ -144,11 +150,15 @@ pub fn execute(PkiArgs { dir, command }: PkiArgs, context: &Context) -> Result<E
             let request = CertificateRequest { days: options.days, ..record::renewal(newest) };
             issue(store, &request, &options, true, context)
         }
-        PkiCommand::Revoke { name, serial, superseded } => {
-            revoke(Store::open(dir, Some(&name), true, context)?, &name, serial, superseded, context)
-        }
+        PkiCommand::Revoke { name, serial, superseded } => revoke(
+            Store::open(dir, Some(&name), Purpose::Revoke, context)?,
+            &name,
+            serial,
+            superseded,
+            context,
+        ),
         PkiCommand::List { name } => {
-            let store = Store::open(dir, name.as_deref(), false, context)?;
+            let store = Store::open(dir, name.as_deref(), Purpose::List, context)?;
             let records = name.as_ref().map_or(Ok(store.records.as_slice()), |name| store.named(name))?;
             let text = |listed: &Listed| format!("{}issued by {}\n", rows(listed).table(), listed.source);
             context.finish(&listed(store.source(), records), text, rows)

@@ -3,32 +3,43 @@
 //! | directory | the cluster issues from | choice |
 //! |---|---|---|
 //! | has a CA | the same CA | the cluster, which first gets the directory's records |
-//! | has a CA | nothing, or is not reachable | the directory |
+//! | has a CA | nothing | the directory, which first gets its records back |
+//! | has a CA | is not reachable | the directory, unless it was handed over |
 //! | has a CA | another CA | the directory if `--dir` names it, or else the cluster |
 //! | none | | the cluster |
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crypto::container::Contents;
 use node_api::error::{Exit, UserError};
+use node_api::text::abridged;
 use node_api::{CertificateRequest, ClusterCertificates};
 use node_control::call;
 use node_control::wire::{HexSecret, IssueReply};
-use node_pki::directory::Directory;
+use node_pki::directory::{self, Directory};
 use node_pki::{Issued, record};
 use raft_state::IssuedCertificate;
 use serde::Serialize;
 
-use super::now_s;
+use super::{handover, now_s};
 use crate::Context;
 
 pub const DEFAULT_DIR: &str = "pki";
 
 /// The default time limit of a reply, which may have to wait for a new RSA key.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The most peers that a warning names.
+const PEERS_NAMED_MAX: usize = 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    List,
+    Issue,
+    Revoke,
+}
 
 #[derive(Debug)]
 pub struct Store {
@@ -56,48 +67,49 @@ pub struct Source {
 }
 
 impl Store {
-    /// With `confirmed`, a cluster's records include every committed change.
+    /// A cluster's records include every committed change, unless they are only listed.
     pub fn open(
         dir: Option<&Path>,
         name: Option<&str>,
-        confirmed: bool,
+        purpose: Purpose,
         context: &Context,
     ) -> Result<Store, UserError> {
         let path = dir.unwrap_or(Path::new(DEFAULT_DIR));
         let directory =
             (dir.is_some() || Directory::has_ca(path)).then(|| Directory::open(path)).transpose()?;
         let mut same_dir = None;
-        if let Some(directory) = directory {
-            let issuer = match list(name, false, context) {
-                Ok(listed) => listed.issuer,
-                Err(error) if context.global.remote.api.is_some() => return Err(error),
-                // A daemon of an older release does not know the call.
-                Err(error) if matches!(error.exit, Exit::Unreachable | Exit::Usage) => None,
-                Err(error) => return Err(error),
-            };
-            if issuer == Some(hex::encode(directory.authority.id().0)) {
-                import(&directory.records, context)?;
+        if let Some(mut directory) = directory {
+            let listed = list_beside(&directory, name, context)?;
+            if listed.issuer == Some(hex::encode(directory.authority.id().0)) {
+                handover::to_cluster(&directory.path, &directory.records, context)?;
                 same_dir = Some(directory.path);
-            } else if issuer.is_some() && dir.is_none() {
+            } else if listed.issuer.is_some() && dir.is_none() {
                 context.out.warn(&format!(
                     "note: using the cluster's authority; add --dir {DEFAULT_DIR} for the other CA"
                 ));
             } else {
-                let is_wanted =
-                    |it: &&IssuedCertificate| name.is_none_or(|name| it.name.eq_ignore_ascii_case(name));
-                let records = directory.records.iter().filter(is_wanted).cloned().collect();
+                handover::to_directory(&mut directory, context)?;
+                // Earlier releases did not mark a handover. But a daemon must not choose the names of a renewal.
+                let others = if purpose == Purpose::Issue {
+                    Vec::new()
+                } else {
+                    handover::records_of(&directory, &listed)?
+                };
+                let mut records = directory::merged(&directory.records, &others);
+                records.retain(|it| name.is_none_or(|name| it.name.eq_ignore_ascii_case(name)));
                 return Ok(Store { backing: Backing::Directory(Box::new(directory)), records });
             }
         }
         let with_hint =
             |error: UserError| error.hint("pontoon pki init   (creates a CA in a directory), or --dir DIR");
-        let listed = list(name, confirmed, context)
+        let listed = list(name, purpose != Purpose::List, context)
             .map_err(|error| if error.exit == Exit::NoQuorum { error } else { with_hint(error) })?;
         if listed.authority.is_none() && listed.certificates.is_empty() {
             let why =
                 format!("no entry of the cluster's [authorities] has a key, and ./{DEFAULT_DIR} has none");
             return Err(with_hint(UserError::not_found("there is no CA").why(why)));
         }
+        warn_of_missing_records(&listed, context);
         let records = listed.certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();
         let backing = Backing::Cluster { authority: listed.authority, dir: same_dir };
         Ok(Store { backing, records: records.map_err(UserError::failed)? })
@@ -154,7 +166,7 @@ impl Store {
     /// Stores records that have a `revoked_at`.
     pub fn revoke(&mut self, revoked: &[IssuedCertificate], context: &Context) -> Result<(), UserError> {
         match &mut self.backing {
-            Backing::Directory(directory) => directory.revoke(revoked, now_s()),
+            Backing::Directory(directory) => directory.record(revoked, now_s()),
             Backing::Cluster { .. } => {
                 let certificates = revoked.iter().map(record::to_json).collect();
                 context.slow_call(call::RecordCertificates { certificates }, TIMEOUT).map(drop)
@@ -163,23 +175,48 @@ impl Store {
     }
 }
 
-/// Gives the cluster the records and revocations of a directory that it lacks.
-pub fn import(records: &[IssuedCertificate], context: &Context) -> Result<(), UserError> {
-    let known = list(None, false, context)?.certificates;
-    let is_revoked: BTreeMap<&str, bool> =
-        known.iter().map(|it| (it.serial.as_str(), it.revoked_at.is_some())).collect();
-    let certificates: Vec<_> = records
-        .iter()
-        .map(record::to_json)
-        .filter(|it| is_revoked.get(it.serial.as_str()).is_none_or(|known| !known && it.revoked_at.is_some()))
-        .collect();
-    if !certificates.is_empty() {
-        context.slow_call(call::RecordCertificates { certificates }, TIMEOUT)?;
+/// Asks the cluster from which CA it issues. The result is empty if no daemon answers, and `directory` needs none.
+fn list_beside(
+    directory: &Directory,
+    name: Option<&str>,
+    context: &Context,
+) -> Result<ClusterCertificates, UserError> {
+    let own = Some(hex::encode(directory.authority.id().0));
+    match list(name, false, context) {
+        Ok(listed) if listed.issuer == own => Ok(listed),
+        // A node that is starting may not know the CA yet.
+        listed if directory.cluster.is_some() => listed
+            .and_then(|_| list(name, true, context))
+            .map_err(|error| handover::needs_cluster(directory, error)),
+        // A daemon of an older release does not know the call.
+        Err(error)
+            if context.global.remote.api.is_none()
+                && matches!(error.exit, Exit::Unreachable | Exit::Usage) =>
+        {
+            Ok(ClusterCertificates::default())
+        }
+        listed => listed,
     }
-    Ok(())
 }
 
-fn list(name: Option<&str>, confirmed: bool, context: &Context) -> Result<ClusterCertificates, UserError> {
+fn warn_of_missing_records(listed: &ClusterCertificates, context: &Context) {
+    if listed.authority.is_none() {
+        context.out.warn("warning: the cluster no longer issues, and has no record of newer certificates; add --dir DIR for the CA's directory");
+    }
+    if !listed.unrecorded.is_empty() {
+        context.out.warn(&format!(
+            "warning: the cluster has no record of the certificates of {}, and cannot revoke them; \
+             `pontoon pki list --dir DIR` gives it the records of the CA's directory",
+            abridged(&listed.unrecorded, PEERS_NAMED_MAX, ", ")
+        ));
+    }
+}
+
+pub(super) fn list(
+    name: Option<&str>,
+    confirmed: bool,
+    context: &Context,
+) -> Result<ClusterCertificates, UserError> {
     Ok(context
         .slow_call(call::ListCertificates { name: name.map(str::to_owned), confirmed }, TIMEOUT)?
         .listed)

@@ -155,6 +155,8 @@ fn read_cell(
             return Err(format!("a user is in at most {USER_GROUPS_MAX} groups"));
         }
         (Column::Groups, _) => {
+            user.groups_split_at_spaces =
+                cell.split([',', ';', '|', '\n']).any(|it| it.split_whitespace().count() > 1);
             user.settings.groups = Some(items().map(group_name).collect::<Result<_, _>>()?)
         }
         (Column::Expires, text) => user.settings.expires = Some(expiry(text)?),
@@ -198,7 +200,8 @@ mod tests {
         "name,password,groups,expires\njürgen,\"12 €, \"\"or\"\"; more\",a b,2026-12-31\nbob,,,\n";
 
     fn read(bytes: &[u8]) -> Result<String, String> {
-        let sheet = Sheet::read(bytes, &["home town".into(), "status".into()])?;
+        let mut sheet = Sheet::read(bytes, &["home town".into(), "status".into()])?;
+        sheet.users.iter_mut().for_each(|user| user.groups_split_at_spaces = false);
         if sheet.errors.is_empty() {
             Ok(serde_json::to_string(&sheet.users).unwrap())
         } else {
@@ -252,6 +255,15 @@ mod tests {
             let error = read(text.as_bytes()).unwrap_err();
             assert!(error.contains(expected) && !error.contains("secret"), "{text:?}: {error}");
         }
+    }
+
+    #[test]
+    fn groups_that_only_spaces_separate_are_marked() {
+        let sheet = Sheet::read(b"name,groups\na,Former Sales\nb,\" x, y \"\nc,x;y z", &[]).unwrap();
+        assert_eq!(
+            Vec::from_iter(sheet.users.iter().map(|it| it.groups_split_at_spaces)),
+            [true, false, true]
+        );
     }
 
     #[test]

@@ -30,8 +30,8 @@ impl Handle<call::ApiCa> for Daemon {
 impl Daemon {
     /// Returns the TLS configuration for a connection to the address `local`.
     pub(super) async fn api_tls_config(&self, local: IpAddr) -> ControlResult<Arc<ServerConfig>> {
-        if let Some(files) = files(&self.config) {
-            return self.api_certificates.load(files).await;
+        if files(&self.config).is_some() {
+            return self.api_certificates.loaded().await;
         }
         let state = self.member()?.state();
         self.api_certificates.issue(&self.config, &state, self.clock.certificate_time(), local).await

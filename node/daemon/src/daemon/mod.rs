@@ -396,8 +396,12 @@ impl Daemon {
             self.spawn("watchdog", watchdog);
         }
 
-        if let Some(files) = api_certificate::files(&self.config) {
-            self.api_certificates.load(files).await?;
+        if let Some(files) = api_certificate::files(&self.config).cloned() {
+            self.api_certificates.reload(&files, &self.observe).await;
+            let daemon = self.clone();
+            self.spawn("api certificate", async move {
+                daemon.api_certificates.watch(&files, &daemon.observe).await
+            });
         }
         let control =
             control::Server::bind(&self.config.control_socket).map_err(|error| error.user_error())?;

@@ -47,8 +47,10 @@ fn issue_and_renew(env: &TestEnv) -> Result {
     let losses = LossCheck::start(cluster)?;
     for (command, user) in commands()?.iter().zip([BOB, "carol"]) {
         // This change exists only in the cluster, and the hook must keep it.
+        let before = cluster.node(other).json(&["config", "show"])?;
         cluster.node(other).apply(&format!("{toml}# before {user}\n"))?;
         let old = cluster.node(other).json(&["config", "show"])?;
+        ensure!(old["files"] == before["files"], "the file has brought back its certificate");
         let output = sh(command)?;
         let new = cluster.node(other).json(&["config", "show"])?;
         let files = |shown: &Value| shown["files"].as_array().cloned().unwrap_or_default();

@@ -1,11 +1,14 @@
 //! The life of certificates from `pontoon pki`, with a strongSwan client: from a directory into the cluster, through
 //! renewal and revocation, the loss of the first node, a new configuration, and a restore.
 
+use crate::config::edit::expect_script;
 use crate::prelude::*;
 
 scenarios! {
     /// certificates are issued, renewed and revoked on any node, and revocations survive a restore
     "certificates::built_in_ca" => life_cycle,
+    /// the records follow the CA's key into the cluster and back, and a stopped daemon does not split them
+    "certificates::handover" => handover,
 }
 
 /// Below the 30 s after which every node rechecks its peers anyway.
@@ -99,6 +102,37 @@ fn life_cycle(env: &TestEnv) -> Result {
     expect_login_refused(&client, node, REFUSED).context("after the restore")?;
     node.cli_ok(&["pki", "issue", ALICE, "--out", &out])?;
     connect(&cluster, &files(&out, ALICE)?).context("issued after the restore")
+}
+
+fn handover(env: &TestEnv) -> Result {
+    exec::require("openssl")?;
+    let mut cluster = Cluster::build(env, ClusterSpec::relaxed())?;
+    let [edge, ..] = edges::<3>(&cluster)?;
+    let dir = cluster.path(&format!("{edge}/pki")).display().to_string();
+    let issue = "pontoon pki init; pontoon pki issue gw --gateway; pontoon pki issue alice";
+    expect_script(&cluster, edge, issue, 0, &[])?;
+    cluster.form(1, &gateway_toml(&dir, "", "relaxed"))?;
+    let add_key = format!("EDITOR=\"sed -i '/^file = /a key = \\\"{dir}/ca.key\\\"'\" pontoon config edit");
+    expect_script(
+        &cluster,
+        edge,
+        &format!("{add_key}; cd /; pontoon pki revoke alice"),
+        0,
+        &["cluster's authority"],
+    )?;
+    expect_script(&cluster, edge, "pontoon pki issue bob", 0, &["cluster's authority"])?;
+
+    cluster.stop(edge)?;
+    expect_script(&cluster, edge, "pontoon pki issue carol", 3, &["has the records of the CA in pki"])?;
+    cluster.restart_and_wait(edge)?;
+
+    cluster.node(edge).apply(&gateway_toml(&dir, &format!("crl = \"{dir}/ca.crl\""), "relaxed"))?;
+    expect_script(&cluster, edge, "cd /; pontoon pki list", 0, &["no longer issues"])?;
+    expect_script(&cluster, edge, "pontoon pki revoke bob", 0, &["has taken its records back"])?;
+    let count = "openssl crl -noout -text -in pki/ca.crl | grep -c 'Serial Number' | sed s/^/revoked=/";
+    expect_script(&cluster, edge, count, 0, &["revoked=2"])?;
+    cluster.stop(edge)?;
+    expect_script(&cluster, edge, "pontoon pki issue carol", 0, &["the CA in the directory"]).map(drop)
 }
 
 /// Adds a CA without `key` to `base`. Only its CRL file has its revocations, so a rollback must not drop that file.

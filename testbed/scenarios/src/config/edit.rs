@@ -21,13 +21,7 @@ fn two_administrators(env: &TestEnv) -> Result {
     let fixture = ClusterFixture::without_tunnel(env, ClusterSpec::relaxed())?;
     let ClusterFixture { client, cluster } = &fixture;
     let [first, second, _] = edges(cluster)?;
-    let expect = |script: &str, code: i32, parts: &[&str]| -> Result<String> {
-        let output = shell(cluster, first, &format!("exec 2>&1\n{script}"))?.output()?;
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        ensure!(output.status.code() == Some(code), "{script}: {}:\n{text}", output.status);
-        expect_text(&text, parts).context(script)?;
-        Ok(text)
-    };
+    let expect = |script: &str, code: i32, parts: &[&str]| expect_script(cluster, first, script, code, parts);
     let plain = Gateway::default().toml();
     let guests = GUESTS.replace("pool ", &format!("ike = {IKE:?}\npool "));
     let ahead = plain.replace("[connections.clients]", &format!("{guests}[connections.clients]"));
@@ -87,7 +81,30 @@ fn two_administrators(env: &TestEnv) -> Result {
     for (answer, outcome) in [("n", "nothing was applied"), ("y", "revision 6 is")] {
         expect(&format!("printf 'y\\n{answer}\\n' | {edit}"), 0, &["Edit it again?", "-> \"20s\"", outcome])?;
     }
-    Ok(())
+
+    // The outdated file lacks an access rule that an edit has added.
+    let ruled = plain.replace("eap_only", "access = 'rules'\neap_only")
+        + "[access.a]\ngroups = ['*']\nto = ['10.10.0.5']\n";
+    write_files(&dir, &[("ruled.toml", &ruled)])?;
+    expect("pontoon config apply ruled.toml", 0, &["revision 7 is"])?;
+    let asked = "printf '\\n' | script -qec 'pontoon config apply plain.toml' /dev/null";
+    expect(asked, DANGEROUS, &["gains access", "[y/N]", "nothing was changed"])?;
+    expect("pontoon config apply plain.toml", 0, &["revision 8 is", "widens the access of"]).map(drop)
+}
+
+/// Runs `script` in the `shell` of a node, and checks its exit code. Returns its output, which must contain `parts`.
+pub(crate) fn expect_script(
+    cluster: &Cluster,
+    edge: Edge,
+    script: &str,
+    code: i32,
+    parts: &[&str],
+) -> Result<String> {
+    let output = shell(cluster, edge, &format!("exec 2>&1\n{script}"))?.output()?;
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    ensure!(output.status.code() == Some(code), "{script}: {}:\n{text}", output.status);
+    expect_text(&text, parts).context(script)?;
+    Ok(text)
 }
 
 /// Returns a shell on a node's machine and in its directory, in which `pontoon` talks to that node.

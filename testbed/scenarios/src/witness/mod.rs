@@ -125,6 +125,7 @@ fn commands(env: &TestEnv) -> Result {
     node.apply(&format!("{}# changed\n", Gateway::default().toml()))?;
     let drained = node.json(&["drain"])?;
     ensure!(drained["segments"] == 0 && drained["safe_to_stop"] == true, "drain printed {drained}");
+    expect_exit(node, &["redirect", "--to", &SERVICE.to_string()], USAGE, "an address of this cluster")?;
     expect_exit(node, &["segments", "move", "7", "edge-3"], 1, "is a witness")?;
 
     cluster.leave(second)?;

@@ -1,5 +1,7 @@
 //! `pontoon user import` in the daemon: adds and updates many users in one log entry.
 
+use std::collections::BTreeSet;
+
 use ipsec::policy::{Gateway, UserName};
 use ipsec::types::Millis;
 use node_api::error::UserError;
@@ -9,7 +11,7 @@ use node_control::wire::ImportedUser;
 use node_control::{ControlResult, Handle, call};
 use node_observe::Event;
 use raft::state::limits::{USERS_COMMAND_LEN_MAX, USERS_PER_COMMAND_MAX};
-use raft::state::{Command, State};
+use raft::state::{ChangeUser, Command, State, UserAction as Action, UserSettings};
 
 use super::{PasswordConnections, commit, notices, parse_name, validate};
 use crate::daemon::Daemon;
@@ -51,8 +53,19 @@ fn prepare(
     }
     let (connections, mut done, mut changes) =
         (PasswordConnections::of(gateway), UsersImported::default(), Vec::new());
-    for ImportedUser { name, password_hash, keep_password, addresses, settings } in users {
+    for ImportedUser { name, password_hash, keep_password, addresses, settings, groups_split_at_spaces } in
+        users
+    {
         let name = parse_name(&name)?;
+        let groups = settings.groups.as_deref().unwrap_or_default();
+        let known = groups.iter().filter(|group| gateway.access.knows(group)).count();
+        if groups_split_at_spaces && known > 0 && known < groups.len() {
+            return Err(UserError::usage(format!(
+                "the groups of {name} may be the words of one name; nothing was changed"
+            ))
+            .why("spaces separate them, and the access rules name only some")
+            .hint("separate groups by commas or semicolons, and write a name without spaces"));
+        }
         let (action, list, password_hash) = match state.users().get(&name) {
             Some(_) if update => {
                 (UserAction::Update, &mut done.updated, password_hash.filter(|_| !keep_password))
@@ -76,8 +89,40 @@ fn prepare(
         let change = call::ChangeUser { action, name, password_hash, addresses, settings, accept_risk };
         changes.push(validate(change, state, &connections, now)?);
     }
+    let changes = [releases(&changes, state, now), changes].concat();
+    if changes.len() > USERS_PER_COMMAND_MAX {
+        return Err(too_large());
+    }
     let command = Command::ChangeUsers(changes);
     if command.encode().len() > USERS_COMMAND_LEN_MAX { Err(too_large()) } else { Ok((command, done)) }
+}
+
+/// Returns the changes that free the fixed addresses which a row takes before the row of their owner replaces them.
+fn releases(changes: &[ChangeUser], state: &State, at: Millis) -> Vec<ChangeUser> {
+    let (mut taken, mut releases) = (BTreeSet::new(), Vec::new());
+    for change in changes {
+        let (Action::Add { addresses, .. } | Action::Update { addresses: Some(addresses), .. }) =
+            &change.action
+        else {
+            continue;
+        };
+        if state
+            .users()
+            .get(&change.name)
+            .is_some_and(|old| old.addresses.iter().any(|ip| taken.contains(ip)))
+        {
+            let action = Action::Update { password: None, addresses: Some(Vec::new()) };
+            releases.push(ChangeUser {
+                name: change.name.clone(),
+                action,
+                settings: UserSettings::default(),
+                evict: false,
+                at,
+            });
+        }
+        taken.extend(addresses.iter().copied());
+    }
+    releases
 }
 
 fn first_notices(names: Vec<String>, state: &State, gateway: &Gateway, now: Millis) -> Vec<String> {

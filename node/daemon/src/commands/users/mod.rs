@@ -75,6 +75,9 @@ impl Daemon {
         let (action, password_changed) = (call.action, call.password_hash.is_some());
         let change = validate(call, &before, &connections, now)?;
         let name = change.name.clone();
+        let unknown = change.settings.groups.iter().flatten().filter(|group| !gateway.access.knows(group));
+        let mut notices: Vec<_> =
+            unknown.map(|group| format!("no access rule names the group {group}")).collect();
         let what = match (action, change.settings.disabled) {
             (api::UserAction::Add, _) => "user-added",
             (api::UserAction::Update, None) => "user-changed",
@@ -95,7 +98,7 @@ impl Daemon {
         let user = after.users().get(&name).or(old);
         let user =
             user.ok_or_else(|| UserError::failed("the user was added, and removed again at the same time"))?;
-        let mut notices = notices(&name, &after, &gateway, &connections, now);
+        notices.extend(self::notices(&name, &after, &gateway, &connections, now));
         if old.is_none() && after.certificates().of_user(&name).any(|it| it.revoked_at.is_none()) {
             notices.push(format!("{name} already has a certificate, which removing the user would revoke"));
         }

@@ -1,0 +1,46 @@
+//! Limits the harm of a `gateway.toml` that predates what `config edit` and `config certificate` have changed.
+
+use node_api::ConfigChange;
+use node_api::access::AccessChange;
+use node_api::text::abridged;
+use node_config::GatewaySource;
+
+use crate::ControlResult;
+use crate::config::{ConfigStore, blocking};
+
+/// The most peers, networks and changes of access that the notices list.
+const LISTED_MAX: usize = 10;
+
+/// Returns true if `changes` remove or replace a setting of the revision in force.
+pub fn discards_settings(changes: &[ConfigChange]) -> bool {
+    changes.iter().any(|change| change.old.is_some())
+}
+
+/// Returns a notice of who gains access, if anyone does.
+pub(crate) fn gains(changes: &[AccessChange]) -> Option<String> {
+    let list = |items: &[String]| abridged(items, LISTED_MAX, ", ");
+    let gaining = changes.iter().filter(|it| !it.gains.is_empty());
+    let parts: Vec<String> = gaining.map(|it| format!("{}: {}", list(&it.who), list(&it.gains))).collect();
+    (!parts.is_empty()).then(|| format!("this widens the access of {}", abridged(&parts, LISTED_MAX, "; ")))
+}
+
+/// Returns `source` with the certificates in force in place of those that they have renewed, and a notice for each.
+pub(crate) async fn keep_renewed<B: ConfigStore>(
+    backend: &B,
+    mut source: GatewaySource,
+) -> ControlResult<(GatewaySource, Vec<String>)> {
+    let Ok(current) = backend.config_source(None) else { return Ok((source, Vec::new())) };
+    if source.named_files().all(|(name, content)| current.source.files.get(name) == Some(content)) {
+        return Ok((source, Vec::new()));
+    }
+    let stored = |revision| Some(backend.config_source(Some(revision)).ok()?.source);
+    let history: Vec<_> = (1..=current.about.revision).rev().map_while(stored).collect();
+    blocking(move || {
+        let notice = |file| format!(
+            "{file} was renewed since, and the renewed certificate stays; `pontoon config certificate` installs any other"
+        );
+        let notices = source.keep_renewed(&history).into_iter().map(notice).collect();
+        (source, notices)
+    })
+    .await
+}
