@@ -21,6 +21,7 @@ use super::diagnosis::{Cause, Failure};
 use super::exchange::{Conclusion, OutgoingRequest, RequestOutcome, ours_survives};
 use super::informational::delete_ike;
 use super::ke_retry::requested_group;
+use super::obsolete::limit::Count;
 use super::{Context, Endpoint, Event, RekeyFailure, SaCommand, keys, negotiate};
 
 impl Endpoint {

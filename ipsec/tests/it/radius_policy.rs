@@ -305,6 +305,17 @@ fn server_chooses_pool_and_address() {
 }
 
 #[test]
+fn device_that_logs_in_again_gets_the_address_of_the_server_back() {
+    let (mut lab, corp, mut server) = world();
+    lab.gateway.connections[0].unique = ipsec::policy::Unique::Never;
+    server.grants = vec![(8, vec![10, 99, 0, 77])];
+    for _ in 0..2 {
+        lab.now += 1_000;
+        assert_eq!(addresses(&try_log_in(&mut lab, &corp, &mut server, ANNA, PASSWORD)), FIXED);
+    }
+}
+
+#[test]
 fn pool_selects_the_first_connection_that_admits_the_user_and_lists_it() {
     let unenforced = Err("the RADIUS server sent Framed-Pool, which the gateway does not enforce");
     let unverified = Err("the group or pool belongs to an unverified name: see names_verified");

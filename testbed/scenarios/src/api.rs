@@ -216,7 +216,7 @@ fn replace_certificates(cluster: &mut Cluster, edge: Edge) -> Result {
     remote(cluster, edge, "viewer", "status", 0).context("the previous certificate")?;
     cluster.kill(edge)?;
     cluster.restart_and_wait(edge)?;
-    cluster.node(edge).wait_raised("api-certificate", "warning")
+    cluster.node(edge).wait_raised("api-certificate", "warning").map(drop)
 }
 
 /// Delays a member's start beyond its first health checks, with a pipe in place of the API's key.

@@ -7,7 +7,7 @@ use crypto::Secret;
 use node_api::UserAction;
 use node_control::wire::HexSecret;
 use node_control::{Client, call};
-use testbed_net::world::cluster::DiskFault;
+use testbed_net::world::disk::DiskFault;
 use testbed_net::world::pontoon::program;
 use testbed_support::parallel::parallel_map;
 

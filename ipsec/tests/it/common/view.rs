@@ -1,5 +1,6 @@
 //! The engine's view of a `Lab`.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -23,6 +24,8 @@ pub struct Cluster {
     pub configured_at: Option<Millis>,
     pub throttle: Throttle,
     pub quotas: Quotas,
+    /// The number of records that the engine has got by their peer's identity.
+    pub records_of_peers: Cell<usize>,
     pub redirect: Option<GatewayId>,
     /// The routes that another connection has learned.
     pub learned: Vec<Network>,
@@ -60,6 +63,18 @@ pub fn logins(records: &BTreeMap<Spi, Arc<IkeRecord>>, of: &IkeRecord) -> u32 {
     records.values().filter(counts).count() as u32
 }
 
+impl LabView<'_> {
+    fn all_of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>> {
+        let same = |record: &&Arc<IkeRecord>| record.connection == connection && record.peer_id.is_same(peer);
+        self.records.values().filter(same).cloned().collect()
+    }
+
+    fn counted(&self, sas: Vec<Arc<IkeRecord>>) -> Vec<Arc<IkeRecord>> {
+        self.cluster.records_of_peers.update(|count| count + sas.len());
+        sas
+    }
+}
+
 impl View for LabView<'_> {
     fn record(&self, spi: Spi) -> Option<Arc<IkeRecord>> {
         self.records.get(&spi).cloned()
@@ -71,8 +86,7 @@ impl View for LabView<'_> {
         self.records.values().cloned().collect()
     }
     fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>> {
-        let same = |record: &&Arc<IkeRecord>| record.connection == connection && record.peer_id.is_same(peer);
-        self.records.values().filter(same).cloned().collect()
+        self.counted(self.all_of_peer(connection, peer))
     }
     fn some_of_peer(
         &self,
@@ -80,11 +94,11 @@ impl View for LabView<'_> {
         endpoint: Option<SocketAddr>,
         max: usize,
     ) -> Vec<Arc<IkeRecord>> {
-        let mut sas = self.of_peer(&record.connection, &record.peer_id);
+        let mut sas = self.all_of_peer(&record.connection, &record.peer_id);
         sas.retain(|it| endpoint.is_none_or(|endpoint| it.has_peer_at(endpoint)));
         sas.sort_by_key(|it| it.spi < record.spi);
         sas.truncate(max);
-        sas
+        self.counted(sas)
     }
     fn logins(&self, record: &IkeRecord) -> u32 {
         logins(self.records, record)
