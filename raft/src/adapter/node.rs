@@ -87,6 +87,10 @@ impl RaftNode {
         self.tolerance.probes.get().is_none_or(|probes| probes.is_connected())
     }
 
+    pub fn awaits_takeover(&self) -> bool {
+        self.tolerance.probes.get().is_some_and(|probes| probes.awaits_takeover())
+    }
+
     /// Returns the timeout for a request to another node, which is `fixed` before cluster version 5.
     pub fn response_timeout(&self, fixed: Duration) -> Duration {
         self.tolerance.response_timeout(fixed)

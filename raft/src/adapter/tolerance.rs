@@ -42,6 +42,9 @@ pub trait Probes: Send + Sync {
 
     /// Returns whether TCP and UDP are proven to work in both directions between this node and the working voters.
     fn is_connected(&self) -> bool;
+
+    /// Returns true for a few seconds at most, while a node that serves is about to be found faulty.
+    fn awaits_takeover(&self) -> bool;
 }
 
 /// The start and the end of the last flush of this node's vote.

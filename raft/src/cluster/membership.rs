@@ -149,8 +149,10 @@ async fn reconcile(
             }
         }
         let raft = &cluster.inner.raft;
-        while let Some(step) =
-            next_change(cluster.state().members(), &raft.membership(), &caught_up, &raft.live_members())
+        // After any change of the membership, a takeover must wait for the longest lease. So one that is about to begin goes first.
+        while !raft.awaits_takeover()
+            && let Some(step) =
+                next_change(cluster.state().members(), &raft.membership(), &caught_up, &raft.live_members())
         {
             set_alone(false);
             tracing::info!(?step, "changing the Raft membership");

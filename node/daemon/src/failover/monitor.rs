@@ -347,4 +347,8 @@ impl Probes for PeerMonitor {
     fn is_connected(&self) -> bool {
         self.judgement().is_connected
     }
+
+    fn awaits_takeover(&self) -> bool {
+        self.judgement().awaits_takeover
+    }
 }

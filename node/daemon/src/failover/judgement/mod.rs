@@ -73,8 +73,10 @@ pub struct Judgement {
     pub is_saturated: bool,
     /// What it finds wrong with the links to running peers, once it has lasted.
     pub lasting: BTreeMap<NodeId, Symptoms>,
-    /// The links to the leader and to its working voters are proven, and no takeover is about to begin.
+    /// The links to the leader and to its working voters are proven.
     pub is_connected: bool,
+    /// A node that serves is being blamed, and may soon lose its segments.
+    pub awaits_takeover: bool,
     /// One of those links that fails.
     pub blocked: Option<(NodeId, Symptoms)>,
     /// This node is a faulty gateway with a vote, and has lost its segments or its lease.
@@ -200,6 +202,9 @@ impl Judge {
             judgement.failed_links = failed_links(&reports, standard.only(Symptoms::LINK));
         }
         self.check_connection(evidence, &mut judgement);
+        let serves = |node: &NodeId| reports.get(node).is_none_or(|report| !report.serves_nothing);
+        judgement.awaits_takeover =
+            self.blames.iter().any(|(node, blame)| blame.rounds < 2 * PROOF_ROUNDS && serves(node));
 
         self.blame(seen, leader, comparison.as_ref(), &mut judgement);
         judgement.next_leader = self.choose_leader(leader, comparison.as_ref());
@@ -254,12 +259,7 @@ impl Judge {
         let mut faults = peers.clone().map(|(node, peer)| (node, peer.measured().only(Symptoms::LINK)));
         judgement.blocked = faults.find(|(_, symptoms)| *symptoms != Symptoms::NONE);
         let knows_leader = has_report || !self.takes_reports(leader);
-        // After a change of the voters, a takeover must wait for the longest lease. So one that is about to begin goes first.
-        let serves = |node: &NodeId| evidence.reports.get(node).is_none_or(|report| !report.serves_nothing);
-        let awaits_takeover =
-            self.blames.iter().any(|(node, blame)| blame.rounds < 2 * PROOF_ROUNDS && serves(node));
-        judgement.is_connected =
-            knows_leader && !awaits_takeover && peers.all(|(_, peer)| peer.is_link_proven());
+        judgement.is_connected = knows_leader && peers.all(|(_, peer)| peer.is_link_proven());
     }
 
     fn blame(

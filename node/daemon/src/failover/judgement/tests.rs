@@ -239,10 +239,10 @@ fn promotion_needs_links_to_the_leader_and_its_working_voters() {
 }
 
 #[test]
-fn promotion_waits_for_a_takeover_but_not_for_long() {
+fn takeover_is_awaited_but_not_for_long() {
     let mut judges = Judges::new(false);
-    let mut is_connected = |rounds| judges.run(rounds, &[Tcp(B, C), Tcp(B, A), Serving(B)])[&C].is_connected;
-    assert_eq!([PROOF_ROUNDS, 2 * PROOF_ROUNDS].map(&mut is_connected), [false, true]);
+    let mut awaits = |rounds| judges.run(rounds, &[Tcp(B, C), Tcp(B, A), Serving(B)])[&A].awaits_takeover;
+    assert_eq!([PROOF_ROUNDS, 2 * PROOF_ROUNDS].map(&mut awaits), [true, false]);
 }
 
 #[test]
