@@ -72,5 +72,5 @@ pub use inbound::{Arrival, Origin};
 pub use outbound::Sealer;
 pub use routes::{Prefix, Routes};
 pub use selection::{Selection, Sources};
-pub use table::{ChildIndex, Event, Install, Replay, Table, TableError};
+pub use table::{ChildIndex, Event, Install, Replay, Sites, Table, TableError};
 pub use too_big::{QuotedHeader, TooBig};

@@ -59,8 +59,6 @@ pub struct Install {
     pub ike: Spi,
     pub child: ChildRecord,
     pub routing: Routing,
-    /// All networks of the site, whichever IKE SA carries them. Its ICMP errors may concern any of them.
-    pub site_networks: Arc<[Selector]>,
     pub path: Path,
     pub following: Following,
     /// The bytes in one direction after which a rekey is requested; 0 applies only the suite's own limit.
@@ -83,7 +81,6 @@ impl Install {
             ike,
             child,
             routing: Routing::default(),
-            site_networks: Arc::default(),
             path,
             following: if path.peer_behind_nat { Following::Anywhere } else { Following::Never },
             rekey_octets: 0,
@@ -183,7 +180,14 @@ pub struct Table {
     pub(super) released: Vec<(Segment, Box<[u8]>)>,
     pub(super) device_mtu: usize,
     pub(super) own: OwnAddresses,
+    sites: Option<Box<dyn Sites>>,
     installs: u64,
+}
+
+/// Knows the IKE SAs of the whole cluster. A site may have one for each child, and its router reports on all of them.
+pub trait Sites: std::fmt::Debug + Send {
+    /// Returns true if `address` is routed to an IKE SA of the same site as `ike`.
+    fn has(&self, ike: Spi, address: IpAddr) -> bool;
 }
 
 impl Default for Table {
@@ -211,8 +215,13 @@ impl Table {
             released: Vec::new(),
             device_mtu: usize::MAX,
             own: OwnAddresses::default(),
+            sites: None,
             installs: 0,
         }
+    }
+
+    pub fn set_sites(&mut self, sites: Box<dyn Sites>) {
+        self.sites = Some(sites);
     }
 
     /// Sets the MTU of the device that inner packets pass, in bytes. The MSS of TCP is clamped to fit it, and each SA's path.
@@ -453,14 +462,12 @@ impl Table {
         confirmed && child.is_live()
     }
 
-    /// Returns true if a Child SA of the IKE SA `ike` has `address` in its remote selectors, or among the networks of its site.
+    /// Returns true if a Child SA of the IKE SA `ike` has `address` in its remote selectors, or another IKE SA of its site carries it.
     pub(super) fn is_behind(&self, ike: Spi, address: IpAddr) -> bool {
         let range = (ike.segment(), ike, ChildSpi(0))..=(ike.segment(), ike, ChildSpi(u32::MAX));
         let mut children = self.by_ike.range(range).filter_map(|&(_, _, child)| self.find(child));
-        let is_at_site = |child: &Child| {
-            child.installed.site_networks.iter().any(|it| (it.start..=it.end).contains(&address))
-        };
-        children.any(|child| child.selectors.has_remote(address) || is_at_site(child))
+        children.any(|child| child.selectors.has_remote(address))
+            || self.sites.as_ref().is_some_and(|it| it.has(ike, address))
     }
 
     fn of_segment(&self, segment: Segment) -> Vec<ChildSpi> {

@@ -516,7 +516,7 @@ impl Endpoint {
                 if is_new_login {
                     sa.login = Login::new(record, ctx);
                 }
-                if sa.count.is_due() {
+                if !matches!(sa.count, Count::Done) {
                     sa.wake();
                 }
                 self.sas.insert(record.spi, sa);

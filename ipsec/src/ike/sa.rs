@@ -120,7 +120,8 @@ impl Sa {
         if let Some(ShortCheck::Waiting(until)) = self.timers.short_check {
             self.next = self.next.min(until);
         }
-        if !self.waiting.is_empty() || self.count.is_due() {
+        self.next = self.next.min(self.count.due_at());
+        if !self.waiting.is_empty() {
             self.wake();
         }
     }
@@ -155,7 +156,8 @@ impl Sa {
             self.timers.retry(command, ctx.now);
             self.wake();
         }
-        if !self.waiting.is_empty() || self.moved.is_some() || self.count.is_due() {
+        self.next = self.next.min(self.count.due_at());
+        if !self.waiting.is_empty() || self.moved.is_some() {
             self.wake();
         }
     }

@@ -122,14 +122,6 @@ impl Connection {
         }
     }
 
-    /// Returns the networks that are configured behind the peer, if the connection is for one site: by its identity or its address.
-    pub fn site_networks(&self) -> Vec<super::Selector> {
-        let has_one_identity = self.remote_id.only().is_some_and(|pattern| pattern.is_exact());
-        let has_one_address = self.remote_address.0.len() == 1 && self.remote_address.has_target();
-        let is_one_site = self.pools.is_empty() && (has_one_identity || has_one_address);
-        self.children.iter().filter(|_| is_one_site).flat_map(|child| &child.remote_ts).copied().collect()
-    }
-
     /// Returns the identity to request from the peer as initiator, if `remote_id` determines one.
     pub(crate) fn peer_identity(&self) -> Option<Identity> {
         let pattern = self.remote_id.only()?;

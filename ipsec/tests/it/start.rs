@@ -145,19 +145,6 @@ impl Sites {
     }
 }
 
-#[test]
-fn connection_is_for_one_site_by_its_identity_or_its_address() {
-    let mut connection = Sites::new(Start::None, Start::None).lyon.gateway.connections[0].clone();
-    let one = connection.remote_address.clone();
-    for (id, address, expected) in
-        [("paris", RemoteAddress::default(), 1), ("*", one, 1), ("*", RemoteAddress::default(), 0)]
-    {
-        connection.remote_id = IdPattern(id.into()).into();
-        connection.remote_address = address;
-        assert_eq!(connection.site_networks().len(), expected, "{id}");
-    }
-}
-
 //= test ES-29
 #[test]
 fn only_side_behind_nat_sends_keepalives_while_sa_exists() {

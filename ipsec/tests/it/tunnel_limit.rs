@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use ipsec::client::ClientCommand;
+use ipsec::client::{ClientCommand, PayloadSlot};
 use ipsec::ike::{Cause, SaCommand};
 use ipsec::limits::login::COMPARED_MAX;
-use ipsec::policy::{Selector, Unique};
+use ipsec::policy::{Dialect, Selector, Unique};
 use ipsec::record::{CloseReason, IkeRecord, Phase};
 use ipsec::types::{Millis, Spi};
+use ipsec::wire::PayloadType;
 
 use crate::common::lab::{Lab, client_config, net, policy};
 use crate::login_limits::{causes, established, spi_of};
@@ -99,7 +100,9 @@ fn refused_login_at_the_limit_closes_itself_and_no_tunnel() {
 
 #[test]
 fn login_at_the_limit_closes_its_predecessor_but_no_other_connection_of_its_host() {
-    for (network, is_predecessor) in [("10.10.0.0/25", true), ("10.10.0.128/25", false)] {
+    for (network, is_predecessor) in
+        [("10.10.0.0/25", true), ("10.10.0.128/25", false), ("10.10.0.0/24", false)]
+    {
         let mut lab = lab_with_max_tunnels(2);
         let logins = [(5_000, "10.10.0.0/25"), (5_001, "10.10.0.0/25"), (5_001, network)];
         let [silent, on_same_path, new] = logins.map(|(port, network)| {
@@ -111,6 +114,23 @@ fn login_at_the_limit_closes_its_predecessor_but_no_other_connection_of_its_host
         let stays = [silent, on_same_path, new].map(|it| established(&lab).contains(&it));
         assert_eq!(stays, [is_predecessor, !is_predecessor, true]);
     }
+}
+
+#[test]
+fn childless_login_at_the_limit_closes_no_tunnel_without_a_child() {
+    let mut lab = lab_with_max_tunnels(1);
+    let working = spi_of(&lab.connect(next_device(&lab)));
+    lab.now += 1_000;
+    let mut config = next_device(&lab);
+    config.dialect.auth_layout =
+        [PayloadType::IDi, PayloadType::AUTH, PayloadType::CP].map(PayloadSlot::Own).to_vec();
+    lab.gateway.dialect = Dialect::LATEST;
+    let (_, request) = lab.complete_init(config);
+    lab.deliver_all(&request);
+    lab.sleep(0);
+    assert_eq!(established(&lab).len(), 2, "it may still request one");
+    lab.sleep(ipsec::limits::CHILD_GRACE_MS);
+    assert_eq!(established(&lab), [working]);
 }
 
 #[test]

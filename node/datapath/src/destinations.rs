@@ -2,6 +2,7 @@
 //! configuration. The directory, the filter of `shared-mac` and kernel forwarding all derive their entries from here.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use ipsec::admission;
 use ipsec::esp::Prefix;
@@ -11,7 +12,7 @@ use ipsec::record::{ChildPhase, ChildRecord, IkeRecord};
 use ipsec::types::Spi;
 use raft_state::State;
 
-use super::directory::Entry;
+use super::directory::{Entry, Site};
 
 /// A range of destinations, and the rank of its SA among the others with that range: the lowest carries the packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,8 +77,12 @@ impl ChildRoutes {
 
     /// Returns the directory's entry for an IKE SA, which removes it if it is gone.
     pub fn entry<'a>(&self, state: &'a State, spi: Spi) -> Entry<'a> {
-        let is_client = state.record(spi).is_some_and(|record| !record.inner_addresses.is_empty());
-        Entry { spi, is_client, children: self.children(state, spi) }
+        let site = state.record(spi).filter(|record| record.inner_addresses.is_empty()).map(|record| {
+            let hash =
+                BuildHasherDefault::<DefaultHasher>::new().hash_one((&record.connection, &record.peer_id));
+            Site::MIN | hash
+        });
+        Entry { spi, site, children: self.children(state, spi) }
     }
 
     /// Returns the destinations of an IKE SA, or none if it is gone.

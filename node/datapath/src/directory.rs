@@ -12,10 +12,11 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::num::NonZeroU64;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use ipsec::esp::flow::Ports;
-use ipsec::esp::{Flow, IcmpError, Prefix, Routes, Selection, Sources, selectors};
+use ipsec::esp::{Flow, IcmpError, Prefix, Routes, Selection, Sites, Sources, selectors};
 use ipsec::policy::snat::{Snat, is_alias};
 use ipsec::policy::{Routing, Selector};
 use ipsec::record::ChildRecord;
@@ -58,11 +59,14 @@ type Preference = (Reverse<u32>, Millis);
 #[derive(Debug)]
 pub struct Entry<'a> {
     pub spi: Spi,
-    /// Whether the peer has leased an address.
-    pub is_client: bool,
+    /// `None` for a peer that has leased an address.
+    pub site: Option<Site>,
     /// An empty list removes the IKE SA.
     pub children: Vec<(&'a ChildRecord, Routing)>,
 }
+
+/// A hash of the connection and the identity of a site.
+pub type Site = NonZeroU64;
 
 /// The parts of a Child SA that decide which packets it carries.
 struct Child {
@@ -71,7 +75,7 @@ struct Child {
     selectors: Box<[Selector]>,
     local_len: usize,
     preference: Preference,
-    is_client: bool,
+    site: Option<Site>,
     many_routes: Option<Arc<ManyRoutes>>,
 }
 
@@ -123,11 +127,11 @@ impl Directory {
     }
 
     /// Returns `None` if the directory already has these Child SAs.
-    fn prepare(&self, Entry { spi, is_client, children }: Entry<'_>) -> Option<Replacement> {
+    fn prepare(&self, Entry { spi, site, children }: Entry<'_>) -> Option<Replacement> {
         let mut shared: Vec<Arc<ManyRoutes>> =
             self.read().sas.children(spi).iter().filter_map(|child| child.many_routes.clone()).collect();
         let sending = children.into_iter().filter(|(child, _)| sends(child));
-        let children: Box<[Child]> = sending.map(|child| Child::of(child, is_client, &mut shared)).collect();
+        let children: Box<[Child]> = sending.map(|child| Child::of(child, site, &mut shared)).collect();
         let index = self.read();
         let old = index.sas.children(spi);
         if old.iter().map(Child::content).eq(children.iter().map(Child::content)) {
@@ -172,6 +176,15 @@ impl Directory {
 
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Index> {
         self.index.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// This takes the lock for each packet, but only for an ICMP error about a network that its own IKE SA does not carry.
+impl Sites for Directory {
+    fn has(&self, ike: Spi, address: IpAddr) -> bool {
+        let index = self.read();
+        let site_of = |spi| index.sas.children(spi).first()?.site;
+        site_of(ike).is_some_and(|own| index.routed(address).any(|other| site_of(other) == Some(own)))
     }
 }
 
@@ -230,7 +243,7 @@ impl Index {
 
     fn is_client(&self, address: IpAddr) -> bool {
         let children = self.routed(address).next().map(|spi| self.sas.children(spi));
-        children.and_then(<[Child]>::first).is_some_and(|child| child.is_client)
+        children.and_then(<[Child]>::first).is_some_and(|child| child.site.is_none())
     }
 
     fn best_segment(
@@ -323,7 +336,7 @@ impl Child {
     /// Takes many routes from `shared` if it has them, and otherwise adds them there.
     fn of(
         (record, routing): (&ChildRecord, Routing),
-        is_client: bool,
+        site: Option<Site>,
         shared: &mut Vec<Arc<ManyRoutes>>,
     ) -> Child {
         let routes = routing.destinations(&record.remote_ts);
@@ -334,14 +347,14 @@ impl Child {
             selectors: [&record.local_ts[..], few_routes].concat().into(),
             local_len: record.local_ts.len(),
             preference: (Reverse(routing.priority), record.established_at),
-            is_client,
+            site,
             many_routes,
         }
     }
 
     /// Returns what decides whether a Child SA has changed. Equal routes are shared, so their address stands for them.
-    fn content(&self) -> (&[Selector], usize, Preference, bool, Option<*const ManyRoutes>) {
-        (&self.selectors, self.local_len, self.preference, self.is_client, self.shared_routes())
+    fn content(&self) -> (&[Selector], usize, Preference, Option<Site>, Option<*const ManyRoutes>) {
+        (&self.selectors, self.local_len, self.preference, self.site, self.shared_routes())
     }
 
     fn shared_routes(&self) -> Option<*const ManyRoutes> {
@@ -408,7 +421,7 @@ mod tests {
         let update = |children: usize, routes: u32| {
             let routing = Routing { routes: Some((0..routes).map(host).collect()), ..Routing::default() };
             let children = records[..children].iter().map(|record| (record, routing.clone())).collect();
-            directory.update([Entry { spi, is_client: false, children }]);
+            directory.update([Entry { spi, site: Some(Site::MIN), children }]);
             let index = directory.read();
             assert_eq!(Vec::from_iter(index.routed(host(routes - 1).address)), [spi]);
             assert_eq!(index.routed(host(routes).address).count(), 0);
@@ -420,5 +433,20 @@ mod tests {
         assert!(Arc::ptr_eq(&first, &kept));
         assert_eq!(processed, 1_000);
         assert_eq!(update(60, 999).1, 999);
+    }
+
+    #[test]
+    fn site_has_the_networks_of_its_other_ike_sas_only() {
+        let directory = Directory::default();
+        let address = |number: u8| IpAddr::from([10, number, 0, 1]);
+        for (number, site) in [(1, 7), (2, 7), (3, 8), (4, 0), (5, 0)] {
+            let record = ChildRecord { remote_ts: vec![Selector::host(address(number))], ..child(block(1)) };
+            let children = vec![(&record, Routing::default())];
+            directory.update([Entry { spi: Spi(number.into()), site: Site::new(site), children }]);
+        }
+        assert_eq!(
+            [(1, 2), (1, 3), (4, 5)].map(|(ike, to)| directory.has(Spi(ike), address(to))),
+            [true, false, false]
+        );
     }
 }

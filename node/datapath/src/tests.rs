@@ -119,7 +119,11 @@ impl TestWorker {
     /// Enters an IKE SA with these Child SAs in the directory.
     fn enter(&self, ike: Spi, children: Vec<ChildRecord>) {
         let children = children.iter().map(|child| (child, Default::default())).collect();
-        self.directory.update([Entry { spi: ike, is_client: ike == IKE, children }]);
+        self.directory.update([Entry {
+            spi: ike,
+            site: std::num::NonZeroU64::new(ike.0).filter(|_| ike != IKE),
+            children,
+        }]);
     }
 
     fn with(index: usize, inlet: Inlet, outlet: inlet::Outlet, directory: Directory) -> TestWorker {

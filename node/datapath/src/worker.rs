@@ -133,6 +133,7 @@ impl<C: Clock> EventLoop<C> {
         let coalescer = Coalescer::new(inside.offload());
         let mut table = Table::new();
         table.set_own_addresses(super::ports::addresses(&ports));
+        table.set_sites(Box::new(queues.directory.clone()));
         Ok(EventLoop {
             core: WorkerCore {
                 table,

@@ -100,10 +100,15 @@ fn icmp_error_must_quote_a_packet_to_its_own_peer() {
 
 #[test]
 fn icmp_error_may_concern_a_network_of_the_site_that_another_ike_sa_carries() {
+    #[derive(Debug)]
+    struct Sibling;
+    impl crate::esp::Sites for Sibling {
+        fn has(&self, _: crate::types::Spi, address: std::net::IpAddr) -> bool {
+            address == std::net::IpAddr::from([10, 20, 0, 1])
+        }
+    }
     let mut ends = full_tunnel();
-    let installed = Install::clone(&ends.0.table.find(child(gcm(), 5).spi_in).unwrap().installed);
-    let site_networks = [net("10.20.0.0/16")].into();
-    ends.0.table.install(Install { site_networks, ..installed }, &mut ends.0.rng).unwrap();
+    ends.0.table.set_sites(Box::new(Sibling));
     for (quoted, expected) in [("10.20.0.1", Ok(())), ("10.21.0.1", Err(DropReason::Selectors))] {
         let message = [&[3, 4, 0, 0, 0, 0, 2, 64][..], &udp("10.1.2.3", quoted, (53, 9), 0)].concat();
         assert_eq!(send(&mut ends, &ipv4("10.9.0.7", "10.1.2.3", protocol::ICMP, &message)), expected);

@@ -192,7 +192,7 @@ fn requirements(connection: &Connection) -> String {
     )];
     parts.extend(connection.criteria.eap_id.iter().map(|ids| format!("eap_id {}", list(&ids.0, " or "))));
     if connection.local_id != Identity::ANY {
-        parts.push(format!("gateway id {}", connection.local_id));
+        parts.push(format!("gateway id {}", typed(&connection.local_id)));
     }
     if !connection.remote_address.is_any() {
         parts.push(addresses(connection));

@@ -17,10 +17,11 @@ use super::{has_overtaken, is_on_same_path};
 use crate::ike::diagnosis::{Cause, Failure};
 use crate::ike::terminate::closing_steps;
 use crate::ike::{Action, Context, Endpoint};
+use crate::limits::CHILD_GRACE_MS;
 use crate::limits::login::{COMPARED_MAX, DUPLICATES_MAX, RECOUNTED_MS};
 use crate::policy::Unique;
 use crate::record::{CloseReason, IkeRecord, Phase, Step};
-use crate::types::Spi;
+use crate::types::{Millis, Spi};
 
 /// Asks how long the peers of the IKE SAs `others` have been silent, on behalf of the new IKE SA `spi`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,9 +33,8 @@ pub struct SilenceQuery {
 /// The progress of a new login in enforcing the limit.
 pub(in crate::ike) enum Count {
     Done,
-    Due,
-    /// Like `Due`, for a login whose Child SA was refused. It closes no tunnel.
-    Refused,
+    /// From this time. A login without a Child SA (RFC 6023) first gets the time to request one.
+    Due(Millis),
     Asked,
     /// The milliseconds of silence of the other IKE SAs, as far as their owners have answered.
     Known(BTreeMap<Spi, u64>),
@@ -56,15 +56,17 @@ enum Class {
 impl Count {
     /// Returns the state of a login that has just been committed. `has_requested_child` is false for RFC 6023.
     pub fn of_new(record: &IkeRecord, has_requested_child: bool, ctx: &Context<'_>) -> Count {
-        match others_and_excess(record, ctx) {
-            (_, 0) => Count::Done,
-            _ if has_requested_child && record.is_empty() => Count::Refused,
-            _ => Count::Due,
-        }
+        let wait_ms = if has_requested_child { 0 } else { CHILD_GRACE_MS };
+        if others_and_excess(record, ctx).1 == 0 { Count::Done } else { Count::Due(ctx.now.after(wait_ms)) }
     }
 
-    pub fn is_due(&self) -> bool {
-        !matches!(self, Count::Done | Count::Asked)
+    /// Returns the time for the next step.
+    pub fn due_at(&self) -> Millis {
+        match self {
+            Count::Done | Count::Asked => Millis(u64::MAX),
+            Count::Due(at) => *at,
+            Count::Known(_) => Millis(0),
+        }
     }
 }
 
@@ -84,7 +86,7 @@ impl Endpoint {
             // An IKE SA without children may be from a rekey collision that the takeover has left undecided.
             let has_excess = excess > others.iter().filter(|it| it.is_empty() && it.expected.0 == 0).count();
             if let Some(sa) = self.sas.get_mut(&record.spi).filter(|_| is_newest && has_excess) {
-                sa.count = Count::Due;
+                sa.count = Count::Due(ctx.now);
                 sa.wake();
             }
         }
@@ -104,15 +106,16 @@ impl Endpoint {
         record: &Arc<IkeRecord>,
         ctx: &Context<'_>,
     ) -> Option<Action> {
-        let sa = self.sas.get_mut(&record.spi).filter(|sa| sa.count.is_due())?;
+        let sa = self.sas.get_mut(&record.spi).filter(|sa| sa.count.due_at() <= ctx.now)?;
         let (mut all, excess) = others_and_excess(record, ctx);
         let known = match &sa.count {
             _ if excess == 0 => {
                 sa.count = Count::Done;
                 return None;
             }
+            // A login that does not work closes no tunnel.
+            _ if record.children.is_empty() => None,
             Count::Known(known) => Some(known),
-            Count::Refused => None,
             _ => {
                 sa.count = Count::Asked;
                 let others = all.iter().map(|other| other.spi).collect();
@@ -125,15 +128,17 @@ impl Endpoint {
         let silence_ms = |it: &IkeRecord| {
             known.and_then(|known| known.get(&it.spi).copied()).unwrap_or_else(|| assumed_ms(it))
         };
-        let is_succeeded = |old: &IkeRecord| {
-            record.children.iter().any(|it| is_succeeded_by(old, &it.local_ts, &it.remote_ts))
+        let includes = |new: &IkeRecord, old: &IkeRecord| {
+            new.children.iter().any(|it| is_succeeded_by(old, &it.local_ts, &it.remote_ts))
         };
         let class = |it: &IkeRecord| match it.spi == record.spi {
             true if known.is_none() => Class::RefusedLogin,
             true => Class::Login,
             false if it.phase != Phase::Established || it.is_empty() => Class::NoTunnel,
             false if has_overtaken(it, record, ctx) => Class::Newer,
-            false if is_on_same_path(it, record) && is_succeeded(it) => Class::Predecessor,
+            false if is_on_same_path(it, record) && includes(record, it) && includes(it, record) => {
+                Class::Predecessor
+            }
             false => Class::Older,
         };
         all.push(record.clone());

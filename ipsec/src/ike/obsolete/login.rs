@@ -62,8 +62,8 @@ impl Older {
         let with_facts = |old: Arc<IkeRecord>| {
             let facts = Facts::between(&old, new, connection, ctx);
             // The peer has no way to use the same path, if its node has left.
-            let has_left_node =
-                facts.is_at_same_address && nodes.state(old.path.local.ip()) != NodeState::Serving;
+            let is_at_same_address = old.path.peer.ip() == new.path.peer.ip();
+            let has_left_node = is_at_same_address && nodes.state(old.path.local.ip()) != NodeState::Serving;
             // Two connections of one host can both remember an address, and would take it from each other without end.
             let is_same_connection =
                 request.ts_r().is_none_or(|ts| is_succeeded_by(&old, &ts.selectors, &[]));

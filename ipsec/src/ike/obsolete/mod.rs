@@ -35,7 +35,7 @@ enum Verdict {
 #[derive(Clone, Copy, Debug, Default)]
 struct Facts {
     initial_contact: bool,
-    /// The connection has no pool.
+    /// The connection has no pool. A site may have rebooted, even at another address, and need not say so.
     is_site: bool,
     /// The older one carries only other networks than the login requests.
     has_other_networks: bool,
@@ -43,8 +43,7 @@ struct Facts {
     is_simultaneous: bool,
     /// The peer would open it again after a Delete.
     is_reopened: bool,
-    /// The peer has the same outer address; and both addresses and both ports are equal.
-    is_at_same_address: bool,
+    /// Both addresses and both ports are equal.
     is_on_same_path: bool,
     /// The login takes its inner address: a fixed one, or one that it requests over the same path for the same networks.
     loses_address: bool,
@@ -58,11 +57,9 @@ fn verdict(unique: Unique, facts: Facts) -> Verdict {
         Unique::Keep => facts.initial_contact,
         Unique::Never => false,
     };
-    // The site may have rebooted, and need not say so.
-    let is_sibling = facts.is_site && (unique == Unique::Replace || facts.is_at_same_address);
     if facts.loses_address || is_replaced && !facts.is_simultaneous {
         Verdict::Close
-    } else if is_replaced || is_sibling || facts.is_on_same_path || facts.blocks_login {
+    } else if is_replaced || facts.is_site || facts.is_on_same_path || facts.blocks_login {
         Verdict::Check
     } else {
         Verdict::Keep
@@ -81,7 +78,6 @@ impl Facts {
             is_site,
             is_simultaneous: old.initiator == Side::Us && old.inner_addresses.is_empty() && is_new,
             is_reopened: is_site && is_earlier_tunnel && is_at_same_address && is_recent(old, ctx),
-            is_at_same_address,
             is_on_same_path: is_on_same_path(old, new),
             ..Facts::default()
         }

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use ipsec::admission::{self, Denial};
 use ipsec::esp::{Install, Replay};
 use ipsec::peer_address::Following;
-use ipsec::policy::Selector;
 use ipsec::policy::access::{Peer, Permit};
 use ipsec::policy::{Gateway, Routing, Sizing};
 use ipsec::record::{Block, ChildRecord, IkeRecord};
@@ -25,7 +24,6 @@ pub(super) struct Installed {
     restricted: Vec<(ChildRecord, &'static str)>,
     /// The routing of the children that do not have the default, by name. Many Child SAs may share thousands of routes.
     routed: BTreeMap<String, Routing>,
-    site_networks: Arc<[Selector]>,
     following: Following,
     sizing: Sizing,
     permit: Option<Permit>,
@@ -58,11 +56,6 @@ impl Installed {
         Installed {
             permit,
             routed: names.into_iter().filter_map(route).collect(),
-            site_networks: match connection.and_then(Result::ok).map(|it| it.site_networks()) {
-                Some(networks) if !networks.is_empty() => networks.into(),
-                // This allocates nothing.
-                _ => Arc::default(),
-            },
             record: record.clone(),
             following: connection
                 .and_then(Result::ok)
@@ -123,7 +116,6 @@ impl Installed {
                     before.record.path == record.path
                         && !rerouted.contains(&child.name)
                         && before.following == self.following
-                        && before.site_networks == self.site_networks
                         && before.sizing == self.sizing
                         && before.permit == self.permit
                 })
@@ -138,7 +130,6 @@ impl Installed {
                 ike: record.spi,
                 child: child.clone(),
                 routing: self.routed.get(&child.name).cloned().unwrap_or_default(),
-                site_networks: self.site_networks.clone(),
                 path: record.path,
                 following: self.following,
                 rekey_octets: policy.map_or(0, |policy| policy.rekey_bytes),

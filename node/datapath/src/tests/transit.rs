@@ -41,7 +41,7 @@ fn both_directions_choose_the_same_segment() {
     env.enter(HIGH, site("10.4.0.0", 16, "0.0.0.0", 0));
     let children = site("10.9.0.8", 32, "0.0.0.0", 0);
     let children = vec![(&children[0], Routing::default())];
-    env.directory.update([Entry { spi: other_client, is_client: true, children }]);
+    env.directory.update([Entry { spi: other_client, site: None, children }]);
     let (client, low, high) = ((IKE, CLIENT), (LOW, [10, 3, 0, 1]), (HIGH, [10, 4, 0, 1]));
     for (one, other, expected) in [
         (client, high, HIGH),
@@ -116,7 +116,7 @@ fn rekeyed_ike_sa_keeps_its_route_between_slices() {
     large[0].remote_ts = (0..2_000).map(host).collect();
     let entries = [(LOW, &moved[..0]), (IKE, &large[..]), (HIGH, &moved[..])].map(|(spi, children)| Entry {
         spi,
-        is_client: false,
+        site: std::num::NonZeroU64::new(1),
         children: children.iter().map(|child| (child, Routing::default())).collect(),
     });
     let routed = || Vec::from_iter(env.directory.read().routed([10, 3, 0, 1].into()));
