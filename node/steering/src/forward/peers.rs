@@ -6,6 +6,8 @@
 //!                  └────────────────────────── four probes without a reply, a new address, or a restart ──┘
 //! ```
 //!
+//! A proven path that loses more than one probe in eight is not used either, so that the relay carries its packets.
+//!
 //! A probe resembles the most demanding forwarded frame: it fills the MTU, and its source address is not the sender's.
 //! Only a running daemon's table returns it, and only to a MAC address whose frames that table never forwards. A node of
 //! a release without kernel forwarding answers neither the RPC nor a probe.
@@ -27,6 +29,14 @@ pub const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Consecutive probes that may stay unanswered.
 const PROBES_MAX: u8 = 4;
+
+/// The probes in each tick after one was lost, to tell within a second whether the loss lasts.
+const BURST: u8 = 8;
+
+/// What a lost probe adds to the loss of a path, of which each returned one takes 1 away. The path is lossy from
+/// `LOSS_LIMIT` until its loss is back at 0.
+const LOST_WEIGHT: i32 = 7;
+const LOSS_LIMIT: i32 = 40;
 
 /// Ticks between two exchanges with a node that has an unproven side.
 const EXCHANGE_TICKS: u8 = 4;
@@ -88,6 +98,11 @@ struct Path {
     probe: Probe,
     probes_left: u8,
     state: PathState,
+    /// The probes of the last tick, and the replies since.
+    sent: u8,
+    returned: u8,
+    loss: i32,
+    is_lossy: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -154,6 +169,7 @@ impl Peers {
         let mut paths = self.0.values_mut().filter_map(|peer| peer.paths[reply.side].as_mut());
         paths.find(|path| path.probe == reply).is_some_and(|path| {
             path.probes_left = PROBES_MAX;
+            path.returned = path.returned.saturating_add(1);
             std::mem::replace(&mut path.state, PathState::Proven) != PathState::Proven
         })
     }
@@ -166,7 +182,9 @@ impl Peers {
             peer.exchange_in = peer.exchange_in.saturating_sub(1);
             for path in peer.paths.0.iter_mut().flatten().filter(|path| path.probes_left > 0) {
                 path.probes_left -= 1;
-                probes.push(path.probe);
+                path.count_loss();
+                path.sent = if path.loss > 0 && path.state == PathState::Proven { BURST } else { 1 };
+                probes.extend(std::iter::repeat_n(path.probe, path.sent.into()));
                 if path.probes_left == 0 {
                     let was_proven = path.state == PathState::Proven;
                     path.state = if was_proven { PathState::Unproven } else { PathState::Blocked };
@@ -186,14 +204,14 @@ impl Peers {
         self.in_state(side, PathState::Proven).collect()
     }
 
-    /// Returns the nodes that run and offer an address on a side, but that no probe reaches.
+    /// Returns the nodes that run and offer an address on a side, but that many or all probes do not reach.
     pub fn blocked(&self, side: Ingress) -> impl Iterator<Item = NodeId> {
         self.in_state(side, PathState::Blocked).map(|(node, _)| node)
     }
 
     fn in_state(&self, side: Ingress, state: PathState) -> impl Iterator<Item = (NodeId, Mac)> {
         let paths = self.0.iter().filter_map(move |(node, peer)| Some((*node, peer.paths[side]?)));
-        paths.filter(move |(_, path)| path.state == state).map(|(node, path)| (node, path.probe.mac))
+        paths.filter(move |(_, path)| path.outcome() == state).map(|(node, path)| (node, path.probe.mac))
     }
 }
 
@@ -206,7 +224,29 @@ impl Peer {
 
 impl Path {
     fn new(side: Ingress, mac: Mac) -> Path {
-        Path { probe: Probe { side, mac, nonce: OsRng.u64() }, probes_left: 0, state: PathState::Unproven }
+        let probe = Probe { side, mac, nonce: OsRng.u64() };
+        Path {
+            probe,
+            probes_left: 0,
+            state: PathState::Unproven,
+            sent: 0,
+            returned: 0,
+            loss: 0,
+            is_lossy: false,
+        }
+    }
+
+    /// Evaluates the replies to the last tick. A late reply makes up for its loss in the next.
+    fn count_loss(&mut self) {
+        let (sent, returned) = (i32::from(self.sent), i32::from(std::mem::take(&mut self.returned)));
+        // `PROBES_MAX` deals with silence, which may also be a pause of either node.
+        let lost = if returned == 0 { sent.min(1) } else { sent - returned };
+        self.loss = (self.loss + LOST_WEIGHT * lost - returned).clamp(0, 2 * LOSS_LIMIT);
+        self.is_lossy = self.loss >= LOSS_LIMIT || self.is_lossy && self.loss > 0;
+    }
+
+    fn outcome(&self) -> PathState {
+        if self.state == PathState::Proven && self.is_lossy { PathState::Blocked } else { self.state }
     }
 
     /// Keeps only the address, which remains a member's.
@@ -265,6 +305,28 @@ mod tests {
         assert_eq!(peers.blocked(SIDE).collect::<Vec<_>>(), [NODE]);
         peers.on_no_answer(NODE);
         assert_eq!(peers.blocked(SIDE).count(), 0);
+    }
+
+    #[test]
+    fn path_is_not_used_while_it_loses_many_probes() {
+        for (one_in, is_lossy) in [(2, true), (3, true), (12, false)] {
+            let ((mut peers, _), mut count) = (proven(), 0);
+            let mut is_used_after = |ticks: u32, one_in: u32| {
+                for _ in 0..ticks {
+                    for probe in peers.tick() {
+                        count += 1;
+                        if count % one_in != 0 {
+                            peers.on_reply(probe);
+                        }
+                    }
+                }
+                assert_eq!(peers.proven(SIDE).len() + peers.blocked(SIDE).count(), 1);
+                !peers.proven(SIDE).is_empty()
+            };
+            assert_eq!(is_used_after(8, one_in), !is_lossy, "one in {one_in}");
+            assert!((0..100).all(|_| is_used_after(1, one_in) != is_lossy), "one in {one_in}");
+            assert!(is_used_after(12, u32::MAX));
+        }
     }
 
     #[test]
