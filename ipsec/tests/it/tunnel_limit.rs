@@ -122,7 +122,7 @@ fn childless_login_at_the_limit_closes_no_tunnel_without_a_child() {
     let working = spi_of(&lab.connect(next_device(&lab)));
     lab.now += 1_000;
     let mut config = next_device(&lab);
-    config.dialect.auth_layout =
+    config.dialect.auth =
         [PayloadType::IDi, PayloadType::AUTH, PayloadType::CP].map(PayloadSlot::Own).to_vec();
     lab.gateway.dialect = Dialect::LATEST;
     let (_, request) = lab.complete_init(config);

@@ -15,6 +15,9 @@ const SUSPECT_ROUNDS: u64 = 2;
 /// A path loses large frames if it has missed this many of its last 64 large probes, and two more for each that the best has.
 const LARGE_MISSES: u32 = 5;
 
+/// The consecutive responses to probes of the route's MTU after which a path that has lost them counts as repaired.
+const FULL_SIZE_REPAIR_ROUNDS: u64 = 16;
+
 /// About a second, so that a few lost probes do not shrink the bundles.
 const FULL_SIZE_VALID_ROUNDS: u64 = 4;
 
@@ -42,6 +45,8 @@ struct Path {
     /// The same two for the probes of the route's MTU.
     full_size_responded: bool,
     full_size_missed: u64,
+    /// The responses to those that the path must still give in a row.
+    full_size_owed: u64,
     /// The rounds of those probes for which the last response to one remains valid.
     full_size_valid_for: u64,
     /// The confirmations of large probes that no round has counted yet. A late one counts for the next round.
@@ -62,6 +67,7 @@ impl PathSelector {
             missed: 0,
             full_size_responded: false,
             full_size_missed: 0,
+            full_size_owed: 0,
             full_size_valid_for: 0,
             large_received: 0,
             large_missed: 0,
@@ -113,6 +119,13 @@ impl PathSelector {
             for path in &mut self.paths {
                 path.full_size_missed =
                     if std::mem::take(&mut path.full_size_responded) { 0 } else { path.full_size_missed + 1 };
+                path.full_size_owed = match path.full_size_missed {
+                    // A path that misses small probes too is left for that, and need not prove more to return.
+                    _ if path.missed >= SUSPECT_ROUNDS => 0,
+                    0 => path.full_size_owed.saturating_sub(1),
+                    1 if path.full_size_owed == 0 => 0,
+                    _ => FULL_SIZE_REPAIR_ROUNDS,
+                };
             }
         }
     }
@@ -148,7 +161,7 @@ impl PathSelector {
         let fewest = usable.clone().map(|path| path.large_missed.count_ones()).min().unwrap_or(0);
         let defects = |path: &Path| {
             let loses_large = path.large_missed.count_ones() >= LARGE_MISSES + 2 * fewest;
-            (loses_large, path.full_size_missed >= SUSPECT_ROUNDS)
+            (loses_large, path.full_size_owed > 0)
         };
         let Some((responding, _)) = responding.min_by_key(|(_, path)| defects(path)) else { return };
         // A path with defects is better than none.
@@ -276,6 +289,20 @@ mod tests {
                 assert!(round < 160 || selector.current() == expected, "{one_in:?} in round {round}");
             }
         }
+    }
+
+    #[test]
+    fn path_that_loses_some_probes_of_its_mtu_stays_down() {
+        let addresses = ["10.1.0.2:1", "10.2.0.2:1"].map(|address| address.parse().unwrap());
+        let (mut selector, mut changes) = (PathSelector::new(&addresses, 15), Vec::new());
+        for round in 0..100 {
+            addresses.into_iter().for_each(|address| selector.on_response(address));
+            let answering = if round < 60 && round % 6 < 2 { &addresses[1..] } else { &addresses };
+            answering.iter().for_each(|address| selector.on_full_size_response(*address));
+            selector.end_full_size_round();
+            selector.end_round(|_, _, state| changes.push(state));
+        }
+        assert_eq!(changes, [PathState::Down, PathState::Up]);
     }
 
     #[test]

@@ -44,8 +44,8 @@ pub struct Evidence<'a> {
 pub struct Comparison {
     /// The node that should lead.
     pub best: NodeId,
-    /// It leads, or the leader can transfer its log to it.
-    pub is_in_reach: bool,
+    /// That node, if it leads or the leader can transfer its log to it. Otherwise one that reaches both.
+    pub next: Option<NodeId>,
     /// The members that are not its followers, with what it reports of them.
     pub accused: BTreeMap<NodeId, Symptoms>,
     /// The symptoms that count as faults.
@@ -62,15 +62,20 @@ impl Evidence<'_> {
             let is_in_reach = |node| {
                 self.leader.is_none_or(|leader| !self.of(leader, node).any(standard) || leader == node)
             };
-            let best = candidates.max_by_key(|&node| {
-                (is_in_reach(node), self.capacity(node, standard), Some(node) == self.leader, Reverse(node))
+            let best = candidates.clone().max_by_key(|&node| {
+                let capacity = self.capacity(node, standard);
+                (capacity > 0, is_in_reach(node), capacity, Some(node) == self.leader, Reverse(node))
             })?;
+            let reaches_best =
+                |node: &NodeId| Some(*node) != self.leader && !self.of(*node, best).any(standard);
+            let next =
+                [best].into_iter().chain(candidates.filter(reaches_best)).find(|node| is_in_reach(*node));
             let others = self.members.iter().map(|member| member.id).filter(|node| *node != best);
             let mut accused: BTreeMap<NodeId, Symptoms> =
                 others.map(|node| (node, self.of(best, node).only(standard))).collect();
             let has_replacement = self.capacity(best, standard) > 0;
             accused.retain(|_, symptoms| has_replacement && *symptoms != Symptoms::NONE);
-            Some(Comparison { best, is_in_reach: is_in_reach(best), accused, standard })
+            Some(Comparison { best, next, accused, standard })
         })
     }
 

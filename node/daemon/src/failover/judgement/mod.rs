@@ -303,10 +303,11 @@ impl Judge {
 
     /// Returns the node to which the leader should transfer the leadership.
     fn choose_leader(&mut self, leader: Option<NodeId>, comparison: Option<&Comparison>) -> Option<NodeId> {
-        let better = comparison.filter(|it| it.is_in_reach && leader.is_some_and(|leader| leader != it.best));
+        let better =
+            comparison.and_then(|it| it.next).filter(|next| leader.is_some_and(|leader| leader != *next));
         let finding = &mut self.leader.1;
         finding.update(better.is_some(), PROOF_ROUNDS, self.round);
-        let (best, proven_at) = (better?.best, finding.proven_at?);
+        let (best, proven_at) = (better?, finding.proven_at?);
         if self.round - proven_at >= TRANSFER_ROUNDS {
             self.passed_over.insert(best, self.round + PASSED_OVER_ROUNDS);
             *finding = Finding::default();

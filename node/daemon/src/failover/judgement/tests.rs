@@ -5,7 +5,7 @@ use raft::state::{Command, State, VotersAt};
 
 use super::*;
 use crate::failover::fencing::ProbeClaim;
-use crate::test_support::commands::{applicant, apply, create_cluster, create_token};
+use crate::test_support::commands::{applicant, apply, create_cluster, create_token, incarnate};
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(5);
@@ -162,6 +162,17 @@ fn only_the_node_that_explains_all_failures_is_faulty() {
             );
         }
     }
+}
+
+#[test]
+fn leader_that_is_cut_off_hands_over_by_way_of_the_witness() {
+    let mut judges = Judges::new(true);
+    judges.run(ROUNDS, &[Tcp(A, B)]);
+    let incarnation = Incarnation(1);
+    apply(&mut judges.state, incarnate(A, Incarnation(0), incarnation));
+    apply(&mut judges.state, Command::SetCutOff { node: A, incarnation, cut_off: true });
+    let leader = judges.run(ROUNDS, &[Tcp(A, B)]).remove(&A).unwrap();
+    assert_eq!((leader.next_leader, Vec::from_iter(leader.faulty.into_keys())), (Some(C), vec![A]));
 }
 
 #[test]
