@@ -164,6 +164,11 @@ fn conflict(routed: &Routed<'_>, host: &Host, members: &[Advertised]) -> Option<
     let named = service().map(|(ip, _)| (*ip, "the service address".to_owned()));
     let named = named.chain(members.iter().map(|(name, ip)| (*ip, format!("{name}'s advertise address"))));
     let named = named.chain(host.connected.iter().map(|(ip, _)| (*ip, "the node's address".to_owned())));
+    let remedy = if routed.key.ends_with(".remote_ts") {
+        "list the networks in use in the child's `routes`"
+    } else {
+        "narrow it"
+    };
     let mut lesser = None;
     for (ip, what) in named.filter(|(ip, _)| network.contains(*ip)) {
         let on = || links().filter(|link| link.contains(ip));
@@ -174,7 +179,8 @@ fn conflict(routed: &Routed<'_>, host: &Host, members: &[Advertised]) -> Option<
             // A hub whose own network lies within the range of its spokes.
             Some(link) if routed.local_ts.iter().any(|local| local.covers(&Selector::network(link))) => {}
             Some(link) => {
-                lesser = lesser.or(Some(format!("covers the connected network {link}, with {what} {ip}")))
+                lesser = lesser
+                    .or(Some(format!("covers the connected network {link}, with {what} {ip}; {remedy}")))
             }
             None => lesser = lesser.or(Some(format!("contains {what} {ip}"))),
         }
@@ -248,6 +254,7 @@ mod tests {
             ("10.10.0.0/24", "10.10.0.128/25", None),
             ("10.10.0.0/24", "10.0.0.0/8", None),
             ("10.10.0.0/25", "10.0.0.0/8", Some((false, "covers the connected network 10.10.0.0/24"))),
+            ("10.10.0.0/25", "10.0.0.0/8", Some((false, "the child's `routes`"))),
             ("10.10.0.0/24", "0.0.0.0/0", Some((true, "default route"))),
             ("10.10.0.0/24", "0.0.0.0-255.255.255.255", Some((true, "default route"))),
             ("10.10.0.0/24", "192.0.2.0/30", Some((true, "service address 192.0.2.1"))),

@@ -363,7 +363,11 @@ impl<'a> Compiler<'a> {
             let text =
                 format!("the certificate does not contain the identity {text:?}, so clients would reject it");
             let names: Vec<String> = Identity::all_of(own).iter().map(Identity::to_string).collect();
-            let help = format!("it contains {}", names.join(", "));
+            let mut help = format!("it contains {}", names.join(", "));
+            if names.iter().any(|name| name.starts_with("*.")) {
+                help +=
+                    "; IKE identities have no wildcards, so leave `id` out to use the certificate's subject";
+            }
             self.notes.error(Code::Conflict, &cert.span, text).help(help);
             return None;
         }

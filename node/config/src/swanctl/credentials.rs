@@ -300,11 +300,16 @@ impl CredentialDirs {
     /// Appends the intermediate CAs that clients need. Like strongSwan, takes them from the trusted CAs.
     fn chain(&self, mut chain: Vec<Certificate>) -> Vec<Certificate> {
         let authorities = self.certificates_in(&self.authorities());
+        let now_s = crate::crl_cache::local_time_s();
+        // A valid root ends the chain before an expired certificate of the same CA from an older root extends it.
+        let rank = |it: &&Certificate| (!(it.valid.0..=it.valid.1).contains(&now_s), it.is_self_issued());
         while chain.len() < CHAIN_MAX
             && let Some(last) = chain.last()
             && let Some(next) = authorities
                 .iter()
-                .find(|it| it.subject == last.issuer && !it.is_self_issued() && !chain.contains(it))
+                .filter(|it| it.subject == last.issuer && !chain.contains(it))
+                .min_by_key(rank)
+            && !next.is_self_issued()
         {
             chain.push(next.clone());
         }

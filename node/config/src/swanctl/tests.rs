@@ -237,6 +237,10 @@ secrets {
     assert_eq!(networks, ["10.3.0.1/32", "10.3.0.2/31", "10.3.0.4/31", "10.3.0.6/32",]);
     assert_eq!((pool.dns.len(), gateway.users.len()), (2, 1));
 
+    let cross = Ca::root("old").intermediate("corp", |it| it.not_after = rcgen::date_time_ymd(2020, 1, 1));
+    let beside_leftover = loaded(&[&files[..], &[("x509ca/cross.pem", &cross.certificate)]].concat());
+    assert!(beside_leftover.gateway.is_some(), "{:?}", diagnose(&beside_leftover));
+
     let without_key = diagnose(&loaded(&files[..5]));
     let expected = "3:15 file: no private key matches x509/gw.pem".to_owned();
     assert!(without_key.contains(&expected), "{without_key:?}");
