@@ -74,7 +74,7 @@ async fn yield_leadership(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
     }
 }
 
-/// Returns the gateways that are alive, caught up and not about to stop. Returns none while a takeover is due, because
+/// Returns the gateways that are alive, caught up and not about to stop, and not cut off unless all are. Returns none while a takeover is due, because
 /// an election would delay it.
 fn successors(state: &State, voters: &[NodeId], liveness: &Liveness) -> BTreeSet<NodeId> {
     let gateways = || state.members().gateways();
@@ -85,6 +85,7 @@ fn successors(state: &State, voters: &[NodeId], liveness: &Liveness) -> BTreeSet
         voters.contains(&member.id)
             && member.suffrage == Suffrage::Voter
             && member.draining != Draining::UntilStart
+            && (!member.cut_off || gateways().all(|other| other.cut_off || liveness.is_silent(other.id)))
             && liveness.is_available(state, member.id, LAG_ENTRIES_MAX)
     };
     gateways().filter(is_suitable).map(|member| member.id).collect()

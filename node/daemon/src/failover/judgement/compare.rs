@@ -58,7 +58,7 @@ impl Evidence<'_> {
         STANDARDS.into_iter().find_map(|(standard, for_majority)| {
             let candidates = self.voters.iter().flatten().copied();
             let candidates = candidates.filter(|node| self.can_lead(*node, for_majority));
-            // Each transfer goes to a strictly better node, so the leadership does not circle.
+            // Each transfer goes to a strictly better node, or to one that reaches it, so the leadership does not circle.
             let is_in_reach = |node| {
                 self.leader.is_none_or(|leader| !self.of(leader, node).any(standard) || leader == node)
             };
@@ -100,7 +100,9 @@ impl Evidence<'_> {
         let is_able = if Some(node) == self.leader {
             own == own.only(Symptoms::DISK)
         } else {
-            let is_willing = self.reports.get(&node).is_some_and(|report| report.may_lead);
+            // A leader that is cut off must also consider a node that only the others hear.
+            let is_needed = self.leader.and_then(|it| self.members.get(it)).is_some_and(|it| it.cut_off);
+            let is_willing = self.reports.get(&node).map_or(is_needed, |report| report.may_lead);
             is_willing && own == Symptoms::NONE && !self.passed_over.contains_key(&node)
         };
         let has_majority = |set: &BTreeSet<NodeId>| {

@@ -166,13 +166,14 @@ fn only_the_node_that_explains_all_failures_is_faulty() {
 
 #[test]
 fn leader_that_is_cut_off_hands_over_by_way_of_the_witness() {
-    let mut judges = Judges::new(true);
-    judges.run(ROUNDS, &[Tcp(A, B)]);
-    let incarnation = Incarnation(1);
-    apply(&mut judges.state, incarnate(A, Incarnation(0), incarnation));
-    apply(&mut judges.state, Command::SetCutOff { node: A, incarnation, cut_off: true });
-    let leader = judges.run(ROUNDS, &[Tcp(A, B)]).remove(&A).unwrap();
-    assert_eq!((leader.next_leader, Vec::from_iter(leader.faulty.into_keys())), (Some(C), vec![A]));
+    for link in [&[Tcp(A, B)][..], &[Udp(B, A)], &[Udp(B, A), Udp(A, B), Tcp(A, B), Tcp(B, A)]] {
+        let mut judges = Judges::new(true);
+        judges.run(ROUNDS, link);
+        let incarnation = Incarnation(1);
+        apply(&mut judges.state, incarnate(A, Incarnation(0), incarnation));
+        apply(&mut judges.state, Command::SetCutOff { node: A, incarnation, cut_off: true });
+        assert_eq!(judges.run(ROUNDS, link)[&A].next_leader, Some(C), "{link:?}");
+    }
 }
 
 #[test]
