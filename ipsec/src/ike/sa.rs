@@ -120,6 +120,9 @@ impl Sa {
         if let Some(ShortCheck::Waiting(until)) = self.timers.short_check {
             self.next = self.next.min(until);
         }
+        if matches!(self.count, Count::Due(_)) && !record.children.is_empty() {
+            self.count = Count::Due(ctx.now);
+        }
         self.next = self.next.min(self.count.due_at());
         if !self.waiting.is_empty() {
             self.wake();

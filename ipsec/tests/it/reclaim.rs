@@ -119,3 +119,23 @@ fn full_pool_reclaims_only_the_silent_sas_of_that_user() {
     let established = lab.records.values().filter(|it| it.phase == Phase::Established);
     assert_eq!(established.count(), 3, "the refused login is removed");
 }
+
+#[test]
+fn without_a_pool_a_silent_tunnel_at_another_address_ends_only_if_the_identity_is_one_site() {
+    for (unique, expected) in [(Unique::Never, 2), (Unique::Keep, 1)] {
+        let mut gateway = policy();
+        gateway.connections[0].unique = unique;
+        gateway.connections[0].pools.clear();
+        let mut lab = Lab::with(gateway);
+        lab.connect(at_port("anna", 5_000));
+        lab.sleep(1_000);
+        lab.outside = Some("203.0.113.9".parse().unwrap());
+        lab.connect(at_port("anna", 5_001));
+        (0..16).for_each(|_| drop(lab.sleep(500)));
+        assert_eq!(
+            lab.records.values().filter(|it| it.phase == Phase::Established).count(),
+            expected,
+            "{unique:?}"
+        );
+    }
+}

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ipsec::client::{ClientCommand, PayloadSlot};
 use ipsec::ike::{Cause, SaCommand};
-use ipsec::limits::login::COMPARED_MAX;
+use ipsec::limits::login::{COMPARED_MAX, FIRST_CHILD_MS};
 use ipsec::policy::{Dialect, Selector, Unique};
 use ipsec::record::{CloseReason, IkeRecord, Phase};
 use ipsec::types::{Millis, Spi};
@@ -129,7 +129,7 @@ fn childless_login_at_the_limit_closes_no_tunnel_without_a_child() {
     lab.deliver_all(&request);
     lab.sleep(0);
     assert_eq!(established(&lab).len(), 2, "it may still request one");
-    lab.sleep(ipsec::limits::CHILD_GRACE_MS);
+    lab.sleep(FIRST_CHILD_MS);
     assert_eq!(established(&lab), [working]);
 }
 

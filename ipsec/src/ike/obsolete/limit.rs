@@ -17,8 +17,7 @@ use super::{has_overtaken, is_on_same_path};
 use crate::ike::diagnosis::{Cause, Failure};
 use crate::ike::terminate::closing_steps;
 use crate::ike::{Action, Context, Endpoint};
-use crate::limits::CHILD_GRACE_MS;
-use crate::limits::login::{COMPARED_MAX, DUPLICATES_MAX, RECOUNTED_MS};
+use crate::limits::login::{COMPARED_MAX, DUPLICATES_MAX, FIRST_CHILD_MS, RECOUNTED_MS};
 use crate::policy::Unique;
 use crate::record::{CloseReason, IkeRecord, Phase, Step};
 use crate::types::{Millis, Spi};
@@ -56,7 +55,7 @@ enum Class {
 impl Count {
     /// Returns the state of a login that has just been committed. `has_requested_child` is false for RFC 6023.
     pub fn of_new(record: &IkeRecord, has_requested_child: bool, ctx: &Context<'_>) -> Count {
-        let wait_ms = if has_requested_child { 0 } else { CHILD_GRACE_MS };
+        let wait_ms = if has_requested_child { 0 } else { FIRST_CHILD_MS };
         if others_and_excess(record, ctx).1 == 0 { Count::Done } else { Count::Due(ctx.now.after(wait_ms)) }
     }
 
@@ -74,15 +73,14 @@ impl Endpoint {
     /// Counts the identities of a new owner's `records` again, because the previous owner may have committed a login without
     /// counting it. If the newest login is in a segment that has not moved, an excess stays until the identity's next login.
     pub(in crate::ike) fn resume_counts(&mut self, records: &[Arc<IkeRecord>], ctx: &Context<'_>) {
-        let is_recent =
-            |it: &&Arc<IkeRecord>| ctx.utc.since(it.established_at) < RECOUNTED_MS && !it.is_empty();
-        let mut recent: Vec<_> = records.iter().filter(is_recent).collect();
+        let mut recent: Vec<_> = records.iter().filter(|it| !it.children.is_empty()).collect();
+        recent.retain(|it| ctx.utc.since(it.established_at) < RECOUNTED_MS);
         recent.sort_by_key(|it| it.established_at);
         let newest: BTreeMap<_, _> =
             recent.into_iter().map(|it| ((&it.connection, it.peer_id.canonical()), it)).collect();
         for record in newest.into_values() {
             let (others, excess) = others_and_excess(record, ctx);
-            let is_newest = others.iter().all(|it| it.is_empty() || !has_overtaken(it, record, ctx));
+            let is_newest = others.iter().all(|it| it.children.is_empty() || !has_overtaken(it, record, ctx));
             // An IKE SA without children may be from a rekey collision that the takeover has left undecided.
             let has_excess = excess > others.iter().filter(|it| it.is_empty() && it.expected.0 == 0).count();
             if let Some(sa) = self.sas.get_mut(&record.spi).filter(|_| is_newest && has_excess) {
@@ -134,7 +132,7 @@ impl Endpoint {
         let class = |it: &IkeRecord| match it.spi == record.spi {
             true if known.is_none() => Class::RefusedLogin,
             true => Class::Login,
-            false if it.phase != Phase::Established || it.is_empty() => Class::NoTunnel,
+            false if it.phase != Phase::Established || it.children.is_empty() => Class::NoTunnel,
             false if has_overtaken(it, record, ctx) => Class::Newer,
             false if is_on_same_path(it, record) && includes(record, it) && includes(it, record) => {
                 Class::Predecessor

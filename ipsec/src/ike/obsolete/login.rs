@@ -118,8 +118,11 @@ impl Older {
         let steps = closed.chain(ended).map(|(old, silently)| Step::Supersede { spi: old.spi, silently });
 
         let mut checked: Vec<_> = self.with(Verdict::Check).cloned().collect();
+        let at = new.path.peer;
         // An unanswered request is the best sign of a silent peer that the records have.
-        checked.sort_by_key(|old| (old.path.peer != new.path.peer, old.outstanding.is_none()));
+        checked.sort_by_key(|old| {
+            (old.path.peer.ip() != at.ip(), old.path.peer != at, old.outstanding.is_none())
+        });
         // With `replace`, the configuration bounds them.
         checked.truncate(if self.unique == Unique::Replace { usize::MAX } else { PER_LOGIN });
         Ok((steps.collect(), checked))

@@ -35,8 +35,8 @@ enum Verdict {
 #[derive(Clone, Copy, Debug, Default)]
 struct Facts {
     initial_contact: bool,
-    /// The connection has no pool. A site may have rebooted, even at another address, and need not say so.
-    is_site: bool,
+    /// Both are of one site, which may have rebooted and need not say so.
+    is_sibling: bool,
     /// The older one carries only other networks than the login requests.
     has_other_networks: bool,
     /// We have just initiated it, so the peer may not have known of it.
@@ -59,7 +59,7 @@ fn verdict(unique: Unique, facts: Facts) -> Verdict {
     };
     if facts.loses_address || is_replaced && !facts.is_simultaneous {
         Verdict::Close
-    } else if is_replaced || facts.is_site || facts.is_on_same_path || facts.blocks_login {
+    } else if is_replaced || facts.is_sibling || facts.is_on_same_path || facts.blocks_login {
         Verdict::Check
     } else {
         Verdict::Keep
@@ -71,11 +71,12 @@ impl Facts {
     fn between(old: &IkeRecord, new: &IkeRecord, connection: &Connection, ctx: &Context<'_>) -> Facts {
         let is_site = connection.pools.is_empty();
         let is_at_same_address = old.path.peer.ip() == new.path.peer.ip();
+        let is_one_peer = connection.unique != Unique::Never || connection.starts_automatically();
         let is_new = ctx.utc.since(old.established_at) < SIMULTANEOUS_START_MS;
         let is_earlier_tunnel =
             old.initiator == Side::Peer && !old.children.is_empty() && !has_overtaken(old, new, ctx);
         Facts {
-            is_site,
+            is_sibling: is_site && (is_one_peer || is_at_same_address),
             is_simultaneous: old.initiator == Side::Us && old.inner_addresses.is_empty() && is_new,
             is_reopened: is_site && is_earlier_tunnel && is_at_same_address && is_recent(old, ctx),
             is_on_same_path: is_on_same_path(old, new),

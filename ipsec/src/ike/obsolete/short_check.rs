@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{has_overtaken, is_recent};
+use super::{Facts, has_overtaken, is_recent};
 use crate::ike::{Context, Endpoint, SaCommand};
 use crate::limits::RETRANSMIT_FIRST_MS;
 use crate::limits::short_check::{PER_LOGIN, WAIT_MS};
@@ -29,12 +29,11 @@ impl Endpoint {
     /// The dead IKE SA of a client holds up no traffic.
     pub(in crate::ike) fn resume_short_checks(&mut self, records: &[Arc<IkeRecord>], ctx: &Context<'_>) {
         for old in records {
-            let is_site = ctx.gateway.connection(&old.connection).is_some_and(|it| it.pools.is_empty());
-            let is_later = |new: &Arc<IkeRecord>| has_overtaken(new, old, ctx) && is_recent(new, ctx);
-            if is_site
-                && ctx.view.logins(old) > 1
-                && ctx.view.some_of_peer(old, None, PER_LOGIN).iter().any(is_later)
-            {
+            let site = ctx.gateway.connection(&old.connection).filter(|it| it.pools.is_empty());
+            let Some(site) = site.filter(|_| ctx.view.logins(old) > 1) else { continue };
+            let mut logins = ctx.view.some_of_peer(old, None, PER_LOGIN);
+            logins.retain(|new| has_overtaken(new, old, ctx) && is_recent(new, ctx));
+            if logins.iter().any(|new| Facts::between(old, new, site, ctx).is_sibling) {
                 self.begin_short_check(old.spi, ctx.now);
             }
         }

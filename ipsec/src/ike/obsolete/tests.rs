@@ -6,7 +6,7 @@ use super::*;
 #[test]
 fn verdicts_for_replace_keep_and_never() {
     let client = Facts::default();
-    let site = Facts { is_site: true, ..client };
+    let site = Facts { is_sibling: true, ..client };
     let sibling = Facts { has_other_networks: true, ..site };
     let ours = Facts { is_simultaneous: true, ..site };
     for (what, facts, expected) in [
