@@ -123,6 +123,11 @@ impl RevocationList {
         self.scope.as_ref().is_some_and(|scope| !scope.has_full_name)
     }
 
+    /// Returns whether this CRL can stand in for the one at `url`: it is not that of another partition.
+    pub fn covers_point(&self, url: &str) -> bool {
+        self.scope.as_ref().is_none_or(|scope| scope.covers_point(url))
+    }
+
     pub fn issuer(&self) -> IssuerId {
         self.signer.id
     }

@@ -36,6 +36,8 @@ pub struct RevocationSources {
     /// Whether that includes those with an HTTPS URL.
     pub follows_https_responders: bool,
     pub ocsp: BTreeMap<IssuerId, Responders>,
+    /// The URLs in `crl`, each with the CAs of its authority.
+    pub crl_urls: BTreeMap<String, BTreeSet<IssuerId>>,
     pub rules: PathRules,
 }
 
@@ -56,6 +58,7 @@ impl Default for RevocationSources {
             follows_ocsp_urls: false,
             follows_https_responders: false,
             ocsp: BTreeMap::new(),
+            crl_urls: BTreeMap::new(),
             rules: PathRules::Rfc5280,
         }
     }

@@ -54,7 +54,7 @@ pub struct PeerRules {
 /// The sources to ask about a certificate on a valid path. At least one of the lists is not empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MissingCrl {
-    /// Alternative sources of the same base CRL. Empty if it is not needed.
+    /// Alternative sources of the same base CRL, the configured ones first. Empty if it is not needed.
     pub urls: Vec<String>,
     /// Likewise for the delta CRL, as far as they are known before the base CRL is fetched.
     pub delta_urls: Vec<String>,
@@ -156,6 +156,10 @@ impl TrustStore {
     #[must_use]
     pub fn with_rules(self, rules: PeerRules) -> TrustStore {
         TrustStore { rules: Some(rules), ..self }
+    }
+
+    pub fn policy(&self) -> RevocationPolicy {
+        self.policy
     }
 
     pub fn pinned(&self) -> &[Certificate] {
@@ -327,7 +331,9 @@ impl TrustStore {
         let names_url = |it: &Certificate| {
             it.http_crl_urls().next().is_some() || it.delta_urls.is_some() || !it.ocsp_urls.is_empty()
         };
+        let configured = self.revocations.urls_without_crl(seconds(now));
         if sources.ocsp.is_empty()
+            && configured.is_empty()
             && !self.revocations.has_deltas()
             && !chain.iter().chain(self.known_cas()).any(names_url)
         {
@@ -343,16 +349,20 @@ impl TrustStore {
         let missing = |(at, Step { certificate, issuer, is_good, .. }): (usize, &Step<'_>)| {
             let link = PathLink { issuer: IssuerId::of(issuer), serial: certificate.serial.clone() };
             // An unknown issuer is learned even if another key gives the status, because it may sign the next CRL.
-            let needs_crl = sources.follows_crl_urls
-                && !(*is_good && check.known().any(|it| it.id == issuer.id))
+            let needs_crl = !(*is_good && check.known().any(|it| it.id == issuer.id))
                 && self.revocations.status(link.issuer, certificate, PathRules::Rfc5280, seconds(now))
                     != RevocationStatus::Good;
             let needs_base = needs_crl
                 && self.revocations.coverage(link.issuer, certificate, seconds(now)) < Coverage::NoDelta;
-            let delta_urls =
-                if needs_crl { self.revocations.delta_urls(link.issuer, certificate) } else { Vec::new() };
-            let urls: Vec<String> =
-                certificate.http_crl_urls().filter(|_| needs_base).take(URLS_MAX).cloned().collect();
+            let delta_urls = if needs_crl && sources.follows_crl_urls {
+                self.revocations.delta_urls(link.issuer, certificate)
+            } else {
+                Vec::new()
+            };
+            let of_issuer =
+                configured.iter().filter(|(_, cas)| cas.contains(&link.issuer)).map(|(url, _)| url);
+            let named = certificate.http_crl_urls().filter(|_| sources.follows_crl_urls).take(URLS_MAX);
+            let urls: Vec<String> = of_issuer.chain(named).filter(|_| needs_base).cloned().collect();
             let is_due = statuses.is_due(&link, seconds(now));
             let responders = sources.responders(link.issuer, certificate).filter(|_| is_due);
             let responders: Vec<String> = responders.take(URLS_MAX).cloned().collect();

@@ -55,6 +55,11 @@ impl Scope {
         has_kind && (is_named || is_tolerated)
     }
 
+    /// Returns whether it can cover a certificate whose only distribution point is `url`.
+    pub fn covers_point(&self, url: &str) -> bool {
+        self.names.is_empty() || self.has_url(url)
+    }
+
     pub fn has_url(&self, url: &str) -> bool {
         self.names.iter().any(|name| matches!(name, PointName::Other(URI, own) if own == url.as_bytes()))
     }

@@ -1,5 +1,6 @@
 //! The keys that sign CRLs, by the name of their CA. `trust::status` decides whether two keys belong to the same CA.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{CrlTable, IssuerId, RevocationList, Revocations};
@@ -26,6 +27,17 @@ impl Revocations {
         let all = urls.iter().filter_map(|url| known.publishers.get(url));
         let named: Vec<IssuerId> = all.filter(|it| it.subject_id == ca.subject_id).map(|it| it.id).collect();
         if named.is_empty() { vec![ca.id] } else { named }
+    }
+
+    /// Returns the configured URLs that have supplied no CRL, or only one that has expired, each with its CAs.
+    pub(in crate::certificate) fn urls_without_crl(&self, now: i64) -> Vec<(String, BTreeSet<IssuerId>)> {
+        let known = self.0.read();
+        let has_crl = |url: &String| {
+            let lists = known.publishers.get(url).and_then(|signer| known.lists.get(&signer.id));
+            lists.is_some_and(|lists| lists.iter().any(|list| !list.is_delta() && !list.is_expired(now)))
+        };
+        let lacking = known.sources.crl_urls.iter().filter(|(url, _)| !has_crl(url));
+        lacking.map(|(url, cas)| (url.clone(), cas.clone())).collect()
     }
 
     pub(in crate::certificate) fn cas(&self) -> Arc<Vec<Certificate>> {

@@ -141,3 +141,24 @@ fn ca_name_and_policy_apply_to_new_and_to_stored_paths() {
         assert_eq!(store.revalidate(&earlier, NOW), expected);
     }
 }
+
+#[test]
+fn login_waits_for_a_configured_url_only_while_it_has_no_current_crl() {
+    const URL: &str = "http://pki.example.org/middle.crl";
+    let root = Ca::root("root");
+    let middle = root.intermediate("middle", |_| {});
+    let chain = [read(&middle.issue("x", &[], Key::P256).certificate)];
+    let cas = [read(&middle.certificate), read(&root.certificate)];
+    let (store, revocations) = store(&[&root, &middle], &[&root, &middle], PeerRules::default());
+    revocations.set_sources(crate::certificate::RevocationSources {
+        follows_crl_urls: false,
+        crl_urls: [(URL.to_owned(), cas.iter().map(IssuerId::of).collect())].into(),
+        ..Default::default()
+    });
+    let waits = |now| store.missing_crls(&chain, CLIENT, now).iter().any(|it| it.urls == [URL]);
+    assert!(waits(NOW));
+    let list = RevocationList::parse_all(&middle.revoke(&[], (NOW, NOW + 9)), &cas).unwrap().remove(0);
+    revocations.put_from(URL, Arc::new(list));
+    assert!(!waits(NOW), "the root has no CRL, but this URL does not supply one");
+    assert!(waits(NOW + 9), "the CRL has expired");
+}

@@ -114,8 +114,12 @@ impl<'a> Compiler<'a> {
             named.push(NamedCa { name: name.clone(), pem, has_crl: crl.is_some() });
             if let Some(crl) = crl {
                 certificates.iter().for_each(|certificate| revocations.expect(IssuerId::of(certificate)));
-                let urls =
+                let urls: Vec<String> =
                     crl.iter().filter_map(|at| self.revocations(at, certificates, &revocations)).collect();
+                for url in &urls {
+                    let cas = sources.crl_urls.entry(url.clone()).or_default();
+                    cas.extend(certificates.iter().map(IssuerId::of));
+                }
                 let certificates = certificates.to_vec();
                 crl_sources.push(Arc::new(CrlSource { authority: name, certificates, urls }));
             }
