@@ -378,11 +378,6 @@ impl CrlCache {
         }
     }
 
-    /// Clears all confirmations, so that every CRL is fetched again.
-    pub fn mark_unconfirmed(&self) {
-        self.entries().values_mut().flatten().for_each(|cached| cached.confirmed_at = None);
-    }
-
     /// Removes the CRLs of all URLs not in `urls`.
     pub fn retain(&self, urls: &BTreeSet<&str>) {
         self.entries().retain(|url, _| urls.contains(url.as_str()));

@@ -19,8 +19,8 @@ pub const POINTS_MAX: usize = 64;
 const ISSUERS_MAX: usize = 8;
 /// The longest time for which an authentication waits for a CRL.
 pub const WAIT_MAX: Duration = Duration::from_secs(10);
-/// The time for which a URL is kept for the login that has named it, which has no tunnel yet.
-const LOGIN_GRACE: Duration = WAIT_MAX.saturating_mul(3);
+/// The time for which a URL is kept for the login that has named it, which may have been refused for its failure.
+const LOGIN_GRACE: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub struct LearnedPoints {
@@ -39,6 +39,12 @@ struct Point {
     anchor: IssuerId,
     /// When a login at this node last needed the URL.
     named_at: Option<Instant>,
+}
+
+impl Point {
+    fn is_recent(&self) -> bool {
+        self.named_at.is_some_and(|at| at.elapsed() < LOGIN_GRACE)
+    }
 }
 
 /// A request for one CRL.
@@ -86,6 +92,11 @@ impl LearnedPoints {
             point.named_at = Some(Instant::now());
         }
         is_known
+    }
+
+    /// Returns whether a login at this node has named `url` within `LOGIN_GRACE`.
+    pub fn is_recent(&self, url: &str) -> bool {
+        self.points.lock().get(url).is_some_and(Point::is_recent)
     }
 
     fn insert(&self, url: &str, issuer: &Certificate, anchor: IssuerId) -> bool {
@@ -164,10 +175,9 @@ impl LearnedPoints {
     /// Forgets the points whose CA is not in `gateway`, and those that `keep` rejects unless a login needs them.
     pub fn retain(&self, gateway: &Gateway, keep: impl Fn(&CrlSource) -> bool) {
         self.points.lock().retain(|_, point| {
-            let is_recent = point.named_at.is_some_and(|at| at.elapsed() < LOGIN_GRACE);
             let anchor = self.anchor_in(gateway, point.anchor, &point.source.certificates);
             point.anchor = anchor.unwrap_or(point.anchor);
-            anchor.is_some() && (is_recent || keep(&point.source))
+            anchor.is_some() && (point.is_recent() || keep(&point.source))
         });
     }
 

@@ -118,7 +118,7 @@ fn certificate_urls(env: &TestEnv) -> Result {
     let connected = Connected::without_tunnel(env, &gateway)?;
     let Connected { client, node, world } = &connected;
     let (place, signer) = ((&world.server, PORT), signer(&root, "responder"));
-    let _responder =
+    let responder =
         Responder::start(place, &env.path("responder"), (&root, &signer), (&[], &[1, 2, 3, 4, 5]))?;
     let crls = Server::start(&world.server, CRL_PORT)?;
     crls.publish("/test.crl", root.revoke(&[1, 2, 3, 4, 5], (now_s() - 60, now_s() + 3_600)));
@@ -148,7 +148,36 @@ fn certificate_urls(env: &TestEnv) -> Result {
         let fetched = (asked, !crls.readers("/test.crl").is_empty());
         ensure!(fetched == (statuses, has_crl), "after serial {serial}, statuses and CRL are {fetched:?}");
     }
+    tunnel_falls_back_to_crl(&connected, &gateway, &root, (&responder, &crls))?;
     responder_of_issuing_ca(env, &connected, &gateway, &root)
+}
+
+/// The responder admits a peer, so that its login needs no CRL. A CRL that only this certificate names revokes it.
+fn tunnel_falls_back_to_crl(
+    Connected { client, node, .. }: &Connected,
+    gateway: &Gateway,
+    root: &Ca,
+    (responder, crls): (&Responder, &Server),
+) -> Result {
+    // This forgets the CRL of the earlier certificates.
+    node.apply(&format!("certificate_urls = []\n{}", gateway.toml()))?;
+    eventually(TIMEOUT, || {
+        let stored = std::fs::read_dir(node.data_dir().join("revocations")).context("revocations")?;
+        let is_crl = |entry: std::fs::DirEntry| entry.path().extension().is_some_and(|it| it == "crl");
+        ensure!(!stored.flatten().any(is_crl), "the CRL is still stored");
+        Ok(())
+    })?;
+    node.apply(&gateway.toml())?;
+    responder.set(&[8], &[])?;
+    crls.publish("/other.crl", root.revoke(&[8], (now_s() - 30, now_s() + 3_600)));
+    let own = root.issue_with(ALICE, &[ALICE], Key::P256, |params| {
+        name_responder(params, 8, PORT);
+        let uris = vec![format!("{}/other.crl", url(CRL_PORT))];
+        params.crl_distribution_points = vec![rcgen::CrlDistributionPoint { uris }];
+    });
+    client.load_exclusively(&Connection::client(ALICE).with_certificate(&own, root))?;
+    client.initiate(ALICE)?;
+    wait_no_sas(client, node, TIMEOUT).context("a tunnel that only the CRL revokes")
 }
 
 /// The responder cannot answer for the root. That must not keep the node from asking it about the next peer.

@@ -4,6 +4,7 @@
 //! The response is therefore untrusted: its duration and size are limited, and redirects are not followed.
 
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,6 +33,9 @@ pub struct Limits {
 
 /// Allows about 400,000 entries at 270 KiB/s.
 pub const LIMITS: Limits = Limits { octets: CRL_LEN_MAX, time: Duration::from_secs(60) };
+
+/// The delay between the connection attempts to two addresses of a name (RFC 8305, 5).
+const CONNECT_DELAY: Duration = Duration::from_millis(250);
 
 /// The conditional request headers that identify one version of a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -98,13 +102,34 @@ pub async fn post(address: &HttpUrl, content: Content, limits: Limits) -> Result
     }
 }
 
+/// Connects to the first address of `host` that answers.
+pub(super) async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
+    connect_any(tokio::net::lookup_host((host, port)).await?.collect()).await
+}
+
+/// Starts each attempt `CONNECT_DELAY` after the previous one, so that a silent address does not use up the timeout.
+async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    if addresses.is_empty() {
+        return Err(io::Error::other("the name has no address"));
+    }
+    let attempts = (0..).zip(addresses).map(|(turn, address): (u32, _)| {
+        Box::pin(async move {
+            if turn > 0 {
+                tokio::time::sleep(turn * CONNECT_DELAY).await;
+            }
+            TcpStream::connect(address).await
+        })
+    });
+    futures_util::future::select_ok(attempts).await.map(|(stream, _)| stream)
+}
+
 async fn send_request(
     address: &HttpUrl,
     known: &Validators,
     content: Option<Content>,
     len_max: usize,
 ) -> Result<Fetched, FetchError> {
-    let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
+    let stream = connect(&address.host, address.port).await?;
     if !address.is_https {
         return exchange(stream, address, known, content, len_max).await;
     }
@@ -293,6 +318,18 @@ pub(super) mod tests {
                 assert_eq!(fetched.unwrap(), Fetched::File { octets: b"abc".to_vec(), version: none });
             }
         }
+    }
+
+    #[tokio::test]
+    async fn silent_address_does_not_hide_the_next() {
+        // With its queue full, a listener drops further SYNs.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let silent = socket.listen(0).unwrap();
+        let _queued = TcpStream::connect(silent.local_addr().unwrap()).await.unwrap();
+        let working = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addresses = vec![silent.local_addr().unwrap(), working.local_addr().unwrap()];
+        assert_eq!(connect_any(addresses.clone()).await.unwrap().peer_addr().unwrap(), addresses[1]);
     }
 
     //= test RV-7

@@ -1,43 +1,64 @@
-//! Raises health codes when a CA's CRL is missing, postdated, expired or about to expire, and when a certificate was
-//! accepted without a status or only under the lenient rules.
+//! Asks for each CA whether any of its sources gives a fresh answer, and raises the health codes if none does.
+//!
+//! Also reports a postdated CRL, and a certificate that was accepted without a status or only under the lenient rules.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use crypto::certificate::{Coverage, PathRules, RevocationList, Unchecked, name_text};
-use ipsec::policy::{CrlSource, Gateway};
+use crypto::certificate::{
+    Certificate, Coverage, IssuerId, PathRules, RevocationList, RevocationPolicy, Unchecked, name_text,
+};
+use ipsec::policy::Gateway;
+use node_config::crl_cache::{CachedCrl, CrlCache};
 use node_config::path_rules::{refused_by_cas, tolerated_peers};
 use node_config::url::TEXT_LEN_MAX;
 use node_observe::{HealthCode, Observe};
 
-/// Time allowed for the first CRL from a URL before it is reported as missing.
-pub const GRACE: Duration = Duration::from_secs(10);
+use super::crl::refresh_interval;
+use super::sources::{Key, Source, Sources};
 
+/// Time allowed for the first download from a URL before its CRL is reported as missing.
+const GRACE: Duration = Duration::from_secs(10);
+/// The shortest outage of a URL with a cached CRL that is reported. It leaves each other node the time to download.
+pub(super) const OUTAGE_MIN: Duration = Duration::from_secs(300);
 /// A CA should publish a new CRL before the last 1/20 of the old one's validity period.
 const EXPIRY_WARNING_DIVISOR: i64 = 20;
 
-/// Updates the health codes. `is_available` returns whether a URL's CRL has arrived or is still within `GRACE`.
-/// `outages` describes the CRLs that cannot be refreshed, and `responders` the OCSP responders that fail.
-pub fn check(
-    observe: &Observe,
-    gateway: &Gateway,
-    sources: &[Arc<CrlSource>],
-    outages: Vec<String>,
-    responders: Vec<String>,
-    now_s: i64,
-    is_available: impl Fn(&str) -> bool,
-) {
-    observe.check(HealthCode::OcspUnavailable, !responders.is_empty(), || responders.join("; "));
-    let (mut missing, ending) = find_problems(gateway, sources, is_available, now_s);
-    missing.extend(outages);
-    missing.extend(responders);
-    observe.check(HealthCode::RevocationsMissing, !missing.is_empty(), || missing.join("; "));
-    observe.check(HealthCode::RevocationsEnding, !ending.is_empty(), || ending.join("; "));
+/// The messages of each health code. Several CAs may share one.
+#[derive(Default)]
+struct Findings {
+    missing: BTreeSet<String>,
+    ending: BTreeSet<String>,
+    postdated: BTreeSet<String>,
+    unavailable: BTreeSet<String>,
+}
+
+/// A CA with its CRL sources.
+struct Authority<'a> {
+    name: &'a str,
+    ca: &'a Certificate,
+    /// Whether its authority has `crl`.
+    has_crl_key: bool,
+    urls: Vec<(&'a String, &'a Source)>,
+}
+
+/// Updates the health codes.
+pub(super) fn check(observe: &Observe, sources: &Sources, gateway: &Gateway, cache: &CrlCache, now_s: i64) {
+    let mut found = Findings::default();
+    for authority in needed_cas(sources, gateway).values() {
+        authority.examine(sources, gateway, cache, now_s, &mut found);
+    }
+    for (code, messages) in [
+        (HealthCode::OcspUnavailable, found.unavailable),
+        (HealthCode::RevocationsMissing, found.missing),
+        (HealthCode::RevocationsEnding, found.ending),
+        (HealthCode::RevocationsPostdated, found.postdated),
+    ] {
+        observe.check(code, !messages.is_empty(), || Vec::from_iter(messages).join("; "));
+    }
     let unchecked: Vec<String> = gateway.revocations.unchecked(now_s).iter().map(|it| describe(it)).collect();
     observe.check(HealthCode::RevocationsUnchecked, !unchecked.is_empty(), || unchecked.join("; "));
-    let postdated = find_postdated(gateway, sources, now_s);
-    observe.check(HealthCode::RevocationsPostdated, !postdated.is_empty(), || postdated.join("; "));
     let tolerated = match gateway.revocations.sources().rules {
         PathRules::Lenient => [refused_by_cas(gateway, now_s), tolerated_peers(gateway)].concat(),
         PathRules::Rfc5280 => Vec::new(),
@@ -47,21 +68,166 @@ pub fn check(
     });
 }
 
-/// Returns the CRLs of the CAs of `source`, without those of a key whose URLs another key has taken over.
-fn lists_of(gateway: &Gateway, source: &CrlSource) -> Vec<Arc<RevocationList>> {
-    let signers = source.certificates.iter().flat_map(|ca| gateway.revocations.signers_at(&source.urls, ca));
-    signers.flat_map(|signer| gateway.revocations.lists_of(signer)).collect()
-}
-
-fn find_postdated(gateway: &Gateway, sources: &[Arc<CrlSource>], now_s: i64) -> Vec<String> {
-    let mut found = BTreeSet::new();
-    for source in sources {
-        for list in lists_of(gateway, source).iter().filter(|it| it.is_postdated(now_s)) {
-            let (name, date) = (&source.authority, format_time(list.this_update));
-            found.insert(format!("a CRL of {name} is dated {date}, which is in the future"));
+/// Returns the CAs that have a configured source, a tunnel or a recent login.
+fn needed_cas<'a>(sources: &'a Sources, gateway: &'a Gateway) -> BTreeMap<IssuerId, Authority<'a>> {
+    let configured = gateway.crl_sources.iter().map(|source| (&**source, true));
+    let needed = sources.rows.values().filter(|row| row.is_configured || row.is_in_use || row.is_named);
+    let mut all = BTreeMap::new();
+    for (source, has_crl_key) in configured.chain(needed.map(|row| (&row.of, false))) {
+        for ca in &source.certificates {
+            let new = || Authority { name: &source.authority, ca, has_crl_key, urls: Vec::new() };
+            all.entry(IssuerId::of(ca)).or_insert_with(new);
         }
     }
-    Vec::from_iter(found)
+    for (key, row) in sources.rows.iter().filter(|(key, _)| matches!(key, Key::Crl(_))) {
+        for ca in &row.of.certificates {
+            all.entry(IssuerId::of(ca)).and_modify(|authority| authority.urls.push((key.url(), row)));
+        }
+    }
+    all
+}
+
+/// Returns whether a URL has no CRL, or has missed a refresh. A cached CRL may be valid for weeks, but lacks all later
+/// revocations.
+fn has_failed(row: &Source) -> bool {
+    let failure = row.requests.failure.as_ref();
+    let Some(CachedCrl { list, confirmed_at, .. }) = &row.cached else {
+        return failure.is_some() || row.requests.started_at.is_some_and(|at| at.elapsed() >= GRACE);
+    };
+    failure.is_some_and(|failure| failure.since.elapsed() >= OUTAGE_MIN)
+        && confirmed_at.is_none_or(|at| at.elapsed() >= 2 * refresh_interval(list))
+}
+
+impl Authority<'_> {
+    fn examine(
+        &self,
+        sources: &Sources,
+        gateway: &Gateway,
+        cache: &CrlCache,
+        now_s: i64,
+        found: &mut Findings,
+    ) {
+        let name = self.name;
+        let urls = Vec::from_iter(self.urls.iter().map(|(url, _)| (*url).clone()));
+        // Without the CRLs of a key whose URLs another key has taken over.
+        let signers = gateway.revocations.signers_at(&urls, self.ca);
+        let lists = Vec::from_iter(signers.iter().flat_map(|signer| gateway.revocations.lists_of(*signer)));
+        for list in lists.iter().filter(|list| list.is_postdated(now_s)) {
+            let date = format_time(list.this_update);
+            found.postdated.insert(format!("a CRL of {name} is dated {date}, which is in the future"));
+        }
+
+        let mut failures = Vec::new();
+        let mut has_responder = false;
+        for (url, row) in sources.responders(IssuerId::of(self.ca)) {
+            match &row.requests.failure {
+                Some(failure) => {
+                    failures.push(format!("no OCSP status from {url} for {name}: {}", failure.why))
+                }
+                // A responder that some certificates name does not replace the CRL that the administrator has named.
+                None if row.is_configured || !self.has_crl_key => return,
+                None => has_responder = true,
+            }
+        }
+        if has_responder {
+            failures.clear();
+        }
+        let mut missing = self.failed_urls(&signers, &lists, cache);
+        for list in lists.iter().filter(|list| !list.is_delta()) {
+            let succeeds = |it: &Arc<RevocationList>| {
+                it.can_replace(list) && it.is_newer_than(list) && !it.is_postdated(now_s)
+            };
+            if lists.iter().any(succeeds) {
+                continue;
+            }
+            let problem = self.delta_problem(gateway, list, now_s);
+            missing.extend(problem.map(|problem| format!("the delta CRL of {name} {problem}")));
+            let end = format_time(list.next_update);
+            if list.is_expired(now_s) {
+                missing.push(format!("the CRL of {name} expired on {end}"));
+            } else if (list.next_update - now_s) * EXPIRY_WARNING_DIVISOR
+                < list.next_update - list.this_update
+            {
+                found
+                    .ending
+                    .insert(format!("the CRL of {name} expires on {end}, and no newer one is available"));
+            }
+        }
+        if missing.is_empty() && !has_responder && self.refuses_without_crl(gateway) {
+            let subject = name_text(&self.ca.subject).unwrap_or_default();
+            missing.push(format!(
+                "`crl` of {name} has no CRL of {subject:?}, so `revocation` refuses its certificates"
+            ));
+        }
+        if lists.is_empty() || !missing.is_empty() {
+            found.missing.extend(missing.into_iter().chain(failures.clone()));
+        }
+        found.unavailable.extend(failures);
+    }
+
+    /// Returns a message for each failed URL that neither a working one nor a file replaces. `lists` are the CRLs in
+    /// force, and `signers` their keys.
+    fn failed_urls(
+        &self,
+        signers: &[IssuerId],
+        lists: &[Arc<RevocationList>],
+        cache: &CrlCache,
+    ) -> Vec<String> {
+        let is_file =
+            |list: &&Arc<RevocationList>| cache.all().iter().all(|(_, it)| !Arc::ptr_eq(list, &it.list));
+        let name = self.name;
+        let message = |&(url, row): &(&String, &Source)| {
+            let mirrors = self.urls.iter().filter(|(_, it)| !has_failed(it)).flat_map(|(_, it)| &it.cached);
+            // The administrator can remove a configured URL, but not one that certificates name.
+            let files = lists.iter().filter(|_| !row.is_configured).filter(is_file);
+            let mut fresh = mirrors.map(|it| &it.list).chain(files);
+            let Some(CachedCrl { list: last, .. }) = &row.cached else {
+                let own = IssuerId::of(self.ca);
+                let is_covered = fresh.any(|it| it.issuer() == own && !it.is_delta() && it.covers_point(url));
+                return (!is_covered).then(|| format!("no CRL received from {url} for {name}"));
+            };
+            let is_needed = signers.contains(&last.issuer()) && !fresh.any(|it| is_substitute(it, last));
+            is_needed.then(|| format!("the CRL of {name} cannot be refreshed from {url}"))
+        };
+        self.urls.iter().filter(|(_, row)| has_failed(row)).filter_map(message).collect()
+    }
+
+    /// Returns whether `crl` supplies nothing for this CA, and a connection refuses its certificates for that.
+    fn refuses_without_crl(&self, gateway: &Gateway) -> bool {
+        let cas = gateway.crl_sources.iter().flat_map(|source| &source.certificates);
+        let mut keys = cas.filter(|it| it.subject == self.ca.subject);
+        let mut stores = gateway.connections.iter().filter_map(|it| it.remote_auth.trust_store());
+        self.has_crl_key
+            && self.ca.is_ca
+            && self.urls.iter().all(|(_, row)| row.cached.is_some())
+            && keys.all(|key| gateway.revocations.lists_of(IssuerId::of(key)).is_empty())
+            && stores
+                .any(|it| it.policy() != RevocationPolicy::Relaxed && it.certificates().contains(self.ca))
+    }
+
+    /// Returns why no delta CRL completes `base`, if one should.
+    fn delta_problem(&self, gateway: &Gateway, base: &RevocationList, now_s: i64) -> Option<String> {
+        let lists = gateway.revocations.lists_of(base.issuer());
+        let is_pending = |url: &String| self.urls.iter().any(|(own, row)| *own == url && !has_failed(row));
+        match (base.coverage(&lists, now_s), base.newest_delta(&lists, now_s)) {
+            (Coverage::NoBase | Coverage::Complete, _) => None,
+            (_, Some(delta)) if delta.is_postdated(now_s) => Some("is not valid yet".to_owned()),
+            (_, Some(delta)) if delta.is_expired(now_s) => {
+                Some(format!("expired on {}", format_time(delta.next_update)))
+            }
+            (_, Some(_)) => Some("requires a base CRL that has not been received".to_owned()),
+            (_, None) if base.http_delta_urls().any(is_pending) => None,
+            (_, None) => Some("has not been received: name a URL for it in `crl`".to_owned()),
+        }
+    }
+}
+
+/// Returns whether `other` is of the same key, series and kind as `list`, and at least as new.
+fn is_substitute(other: &RevocationList, list: &RevocationList) -> bool {
+    other.issuer() == list.issuer()
+        && other.is_same_series(list)
+        && other.is_delta() == list.is_delta()
+        && !list.is_newer_than(other)
 }
 
 fn describe(Unchecked { certificate, sources, .. }: &Unchecked) -> String {
@@ -77,117 +243,8 @@ fn describe(Unchecked { certificate, sources, .. }: &Unchecked) -> String {
     }
 }
 
-/// Returns the messages for missing or expired CRLs, and for those that expire soon.
-fn find_problems(
-    gateway: &Gateway,
-    sources: &[Arc<CrlSource>],
-    is_available: impl Fn(&str) -> bool,
-    now_s: i64,
-) -> (Vec<String>, Vec<String>) {
-    let (mut missing, mut ending) = (Vec::new(), Vec::new());
-    for source in sources {
-        let name = &source.authority;
-        let absent = source.urls.iter().filter(|url| !is_available(url));
-        missing.extend(absent.map(|url| format!("no CRL received from {url} for {name}")));
-        let lists = lists_of(gateway, source);
-        for list in &lists {
-            let has_successor = lists
-                .iter()
-                .any(|it| it.can_replace(list) && it.is_newer_than(list) && !it.is_postdated(now_s));
-            if list.is_delta() || has_successor {
-                continue;
-            }
-            let problem = delta_problem(gateway, list, &is_available, now_s);
-            missing.extend(problem.map(|problem| format!("the delta CRL of {name} {problem}")));
-            let end = format_time(list.next_update);
-            if list.is_expired(now_s) {
-                missing.push(format!("the CRL of {name} expired on {end}"));
-            } else if (list.next_update - now_s) * EXPIRY_WARNING_DIVISOR
-                < list.next_update - list.this_update
-            {
-                ending.push(format!("the CRL of {name} expires on {end}, and no newer one is available"));
-            }
-        }
-    }
-    // Several sources may have the same CA.
-    for messages in [&mut missing, &mut ending] {
-        messages.sort();
-        messages.dedup();
-    }
-    (missing, ending)
-}
-
-/// Returns why no delta CRL completes `base`, if one should.
-fn delta_problem(
-    gateway: &Gateway,
-    base: &RevocationList,
-    is_available: &impl Fn(&str) -> bool,
-    now_s: i64,
-) -> Option<String> {
-    let lists = gateway.revocations.lists_of(base.issuer());
-    match (base.coverage(&lists, now_s), base.newest_delta(&lists, now_s)) {
-        (Coverage::NoBase | Coverage::Complete, _) => None,
-        (_, Some(delta)) if delta.is_postdated(now_s) => Some("is not valid yet".to_owned()),
-        (_, Some(delta)) if delta.is_expired(now_s) => {
-            Some(format!("expired on {}", format_time(delta.next_update)))
-        }
-        (_, Some(_)) => Some("requires a base CRL that has not been received".to_owned()),
-        (_, None) if base.http_delta_urls().any(|url| is_available(url)) => None,
-        (_, None) => Some("has not been received: name a URL for it in `crl`".to_owned()),
-    }
-}
-
 /// Formats a Unix time, such as `2026-12-31T23:59:59Z`.
 pub fn format_time(seconds: i64) -> String {
     let time = UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
     humantime::format_rfc3339_seconds(time).to_string()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::revocation::tests::{Ca, certificates, gateway};
-
-    #[test]
-    fn delta_crl_is_reported_if_missing_expired_or_ahead_of_its_base() {
-        let root = Ca::root("corp");
-        let gateway = gateway(&root, &[]);
-        for (crl, expected) in [
-            (root.base_crl(1, &[], (1_000, 9_000), "ldap:///cn=corp"), &["has not been received: name"][..]),
-            (root.delta_crl((2, 1), &[], &[], (1_000, 2_000)), &["expired on"][..]),
-            (root.delta_crl((4, 3), &[], &[], (2_000, 4_000)), &["requires a base CRL"][..]),
-            (root.base_crl(3, &[], (2_000, 9_000), "ldap:///cn=corp"), &[][..]),
-        ] {
-            gateway
-                .revocations
-                .put(Arc::new(RevocationList::parse_all(&crl, &certificates(&root)).unwrap().remove(0)));
-            let (missing, _) = find_problems(&gateway, &gateway.crl_sources, |_| true, 3_000);
-            assert_eq!(missing.len(), expected.len(), "{missing:?}");
-            assert!(expected.iter().all(|text| missing[0].contains(*text)), "{missing:?}");
-        }
-    }
-
-    #[test]
-    fn crl_is_reported_shortly_before_and_after_expiry() {
-        let root = Ca::root("corp");
-        const URL: &str = "http://pki.example.org/corp.crl";
-        let gateway = gateway(&root, &[URL]);
-        let problems = |now_s: i64, is_available: bool| {
-            let (missing, ending) = find_problems(&gateway, &gateway.crl_sources, |_| is_available, now_s);
-            (missing.len(), ending.len())
-        };
-        assert_eq!(problems(1_000_000, true), (0, 0), "within the grace period");
-        assert_eq!(problems(1_000_000, false), (1, 0));
-        let list = RevocationList::parse_all(&root.revoke(&[], (1_000_000, 1_002_000)), &certificates(&root));
-        gateway.revocations.put(Arc::new(list.unwrap().remove(0)));
-        for (now_s, expected) in [
-            (1_000_000, (0, 0)),
-            (1_001_900, (0, 0)),
-            (1_001_901, (0, 1)),
-            (1_001_999, (0, 1)),
-            (1_002_000, (1, 0)),
-        ] {
-            assert_eq!(problems(now_s, true), expected, "{now_s}");
-        }
-    }
 }

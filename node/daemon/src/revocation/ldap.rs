@@ -4,9 +4,8 @@
 
 use node_config::url::LdapUrl;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
-use super::fetch::Limits;
+use super::fetch::{Limits, connect};
 
 const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
@@ -28,7 +27,7 @@ pub async fn fetch(url: &LdapUrl, limits: Limits) -> Result<Vec<u8>, String> {
 
 /// Returns the content of the server's first message. Version 3 needs no bind for an anonymous search.
 async fn exchange(url: &LdapUrl, len_max: usize) -> std::io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect((url.host.as_str(), url.port)).await?;
+    let mut stream = connect(&url.host, url.port).await?;
     stream.write_all(&search_request(url)).await?;
     read_message(stream, len_max).await
 }

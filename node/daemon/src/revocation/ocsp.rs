@@ -1,297 +1,231 @@
 //! Asks OCSP responders about the certificates of peers (RFC 6960, appendix A).
 //!
 //! ```text
-//!   a waiting authentication ─> its responders in turn ─ none answers ─> the other nodes ─┐
-//!   a tunnel whose status is due ─> the responders of its CA in turn ─────────────────────┴─> Statuses
+//!   a waiting login ─> the responders of its CA in turn ─ none answers ─> the other nodes ─┐
+//!   a tunnel whose status is due ─> the responders of its CA in turn ──────────────────────┴─> Statuses
 //! ```
 //!
 //! A status concerns one tunnel, so its owner asks. Only the URLs are shared and stored, like CRL distribution
 //! points: with them, a new owner can ask about a certificate that it has never seen.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crypto::certificate::{
-    CLOCK_SKEW_S, Certificate, Coverage, IssuerId, MissingCrl, OcspStatus, PathLink, name_text,
-};
+use crypto::certificate::{CLOCK_SKEW_S, Certificate, Coverage, IssuerId, OcspError, OcspStatus, PathLink};
 use futures_util::StreamExt as _;
-use ipsec::policy::Gateway;
-use node_config::active::CurrentGateway;
 use node_config::crl_cache::CrlCache;
-use node_config::crl_points::{POINTS_MAX, Request};
+use node_config::crl_points::Request;
 use node_config::url::HttpUrl;
-use node_observe::{Event, Observe};
-use raft::task::SpawnBoxed;
-use tokio::sync::{Notify, Semaphore, watch};
-use tokio::task::JoinSet;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
-use super::ocsp_failures::{AnsweredCas, Failures, PAUSE, Scope};
+use super::Shared;
+use super::fetch::FetchError;
 use super::ocsp_query::query;
-use super::{FetchOrder, TICK};
+use super::sources::{Failure, Key, PAUSE};
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
-use crate::cluster::time::ClusterClock;
 use crate::proto::{StatusRequest, StatusResponse};
 
-/// Maximum concurrent requests for authentications, and for established tunnels.
-const AUTHENTICATIONS_MAX: usize = 16;
+/// Maximum concurrent requests for logins, and for established tunnels.
+pub(super) const LOGINS_MAX: usize = 16;
 const REFRESHES_MAX: usize = 4;
 const RPC_TIMEOUT: Duration = Duration::from_millis(500);
+/// The longest delay before a failed responder is asked again.
+const RETRY_MAX: Duration = Duration::from_secs(60);
+/// The time for which a status shows that a responder knows its CA. It outlasts the hourly question about a tunnel.
+const STATUS_MEMORY: Duration = Duration::from_secs(3_900);
+/// The time for which an unknown certificate counts as a failure. It outlasts the next question about its tunnel.
+const UNKNOWN_MEMORY: Duration = Duration::from_secs(600);
 
-pub(super) struct OcspClient {
-    pub reapplied: watch::Receiver<()>,
-    pub rpc: Rpc,
-    pub gateway: CurrentGateway,
-    pub observe: Observe,
-    pub cluster_clock: ClusterClock,
-    pub fetch_order: Box<dyn Fn() -> FetchOrder + Send + Sync>,
-    pub failures: Failures,
-    pub answered: AnsweredCas,
-    /// Notified when a certificate turns out to be revoked.
-    pub updated: Arc<Notify>,
+/// Gets the status for which a login waits. Dropping the request ends the wait.
+pub(super) async fn answer(shared: Shared, request: Request, permits: Arc<Semaphore>) {
+    let _permit = permits.acquire().await;
+    let missing = &request.missing;
+    let link = missing.link();
+    if request.settled.is_closed() || !shared.cache().statuses().is_due(&link, shared.now_s()) {
+        return;
+    }
+    let mut status = ask(&shared, &missing.responders, &missing.issuer, &link).await;
+    if status.is_none() {
+        status = ask_other_nodes(&shared, &link).await;
+    }
+    record(&shared, &link, status);
 }
 
-/// Each CA with its responders, the configured ones first.
-type Served = BTreeMap<IssuerId, (Certificate, Vec<String>)>;
+/// Asks the responders again that have failed, and then about the tunnels whose status is due.
+pub(super) async fn refresh(shared: Shared) {
+    let (shared, now) = (&shared, Instant::now());
+    let mut retries = Vec::new();
+    for (key, row) in &mut shared.sources.lock().rows {
+        if matches!(key, Key::Responder(..)) && row.requests.next <= now {
+            row.requests.failure.take_if(|failure| failure.question.is_none());
+            let link = row.requests.failure.as_ref().and_then(|failure| failure.question.clone());
+            retries.extend(link.map(|link| (key.url().clone(), row.of.certificates[0].clone(), link)));
+        }
+    }
+    let retry = |(url, ca, link): (String, Certificate, PathLink)| async move {
+        if let Some(status) = ask_one(shared, &url, &ca, &link).await {
+            record(shared, &link, Some(status));
+        }
+    };
+    futures_util::stream::iter(retries).for_each_concurrent(REFRESHES_MAX, retry).await;
 
-impl OcspClient {
-    /// Runs until the process exits.
-    pub(super) async fn run(self) {
-        let cache = self.cache().clone();
-        self.rpc.register(method::OCSP, move |_, request: StatusRequest| {
-            let response = respond(&cache, request);
-            async move { response }
+    let served = shared.sources.lock().served_cas();
+    let wanted = shared.cache().statuses().take_wanted(served);
+    let refresh = |link: PathLink| async move {
+        let ca = shared
+            .sources
+            .lock()
+            .responders(link.issuer)
+            .next()
+            .map(|(_, row)| row.of.certificates[0].clone());
+        if let Some(ca) = ca {
+            record(shared, &link, ask(shared, &[], &ca, &link).await);
+        }
+    };
+    futures_util::stream::iter(wanted).for_each_concurrent(REFRESHES_MAX, refresh).await;
+}
+
+pub(super) fn record(shared: &Shared, link: &PathLink, answer: Option<OcspStatus>) {
+    let statuses = shared.cache().statuses();
+    let is_revoked = || statuses.get(link).is_some_and(|status| status.is_revoked);
+    let was_revoked = is_revoked();
+    statuses.record(link, answer, shared.now_s());
+    if is_revoked() && !was_revoked {
+        shared.updated.notify_one();
+    }
+}
+
+/// Returns the first verified status from the responders of `ca`: those in `first`, the configured ones, and the
+/// others, but last those that have failed.
+pub(super) async fn ask(
+    shared: &Shared,
+    first: &[String],
+    ca: &Certificate,
+    link: &PathLink,
+) -> Option<OcspStatus> {
+    let mut urls = first.to_vec();
+    {
+        let sources = shared.sources.lock();
+        let mut others =
+            Vec::from_iter(sources.responders(link.issuer).filter(|(url, _)| !first.contains(url)));
+        others.sort_by_key(|(_, row)| !row.is_configured);
+        urls.extend(others.into_iter().map(|(url, _)| url.clone()));
+        let row = |url: &String| sources.rows.get(&Key::Responder(link.issuer, url.clone()));
+        urls.sort_by_cached_key(|url| row(url).is_some_and(|row| row.requests.failure.is_some()));
+    }
+    for url in &urls {
+        if let Some(status) = ask_one(shared, url, ca, link).await {
+            return Some(status);
+        }
+    }
+    None
+}
+
+/// Asks one responder, and records the outcome in its row.
+async fn ask_one(shared: &Shared, url: &String, ca: &Certificate, link: &PathLink) -> Option<OcspStatus> {
+    let result = post(shared, url, ca, link).await;
+    let now = Instant::now();
+    let mut sources = shared.sources.lock();
+    let Some(row) = sources.rows.get_mut(&Key::Responder(link.issuer, url.clone())) else {
+        return result.ok();
+    };
+    let failure = match result {
+        Ok(status) => {
+            row.requests.on_answer(now);
+            return Some(status);
+        }
+        Err(failure) => failure,
+    };
+    let why = failure.why.clone();
+    if failure.question.is_some() {
+        // The memory of an unknown certificate does not delay the retry.
+        if row.requests.failure.take_if(|earlier| earlier.question.is_none()).is_some() {
+            row.requests.next = now;
+        }
+        row.requests.on_failure(failure, RETRY_MAX, now);
+    } else if lacks_data(shared, link, row.requests.answered_at) {
+        row.requests.failure = Some(failure);
+        row.requests.next = now + UNKNOWN_MEMORY;
+    } else {
+        row.requests.failure = None;
+    }
+    row.report(&shared.observe, url, why);
+    None
+}
+
+/// Returns whether it is the fault of a responder that it does not know a certificate: that once had a status, or
+/// nothing else gives one for its CA.
+fn lacks_data(shared: &Shared, link: &PathLink, answered_at: Option<Instant>) -> bool {
+    let statuses = shared.cache().statuses();
+    let has_lost_status = statuses.get(link).is_some() && !statuses.is_answered(link);
+    let lists = shared.gateway.load().revocations.lists_of(link.issuer);
+    let has_crl = lists.iter().any(|list| list.coverage(&lists, shared.now_s()) == Coverage::Complete);
+    has_lost_status || !(has_crl || answered_at.is_some_and(|at| at.elapsed() < STATUS_MEMORY))
+}
+
+/// Sends one question, unless the URL was unreachable just now. Only that skips it: a skipped responder lets a revoked
+/// peer in.
+async fn post(
+    shared: &Shared,
+    url: &String,
+    ca: &Certificate,
+    link: &PathLink,
+) -> Result<OcspStatus, Failure> {
+    let since = Instant::now();
+    let failed = |why: String| Failure { since, why, question: Some(link.clone()), skipped_until: None };
+    let unreachable =
+        shared.sources.lock().rows.iter().filter(|(key, _)| key.url() == url).find_map(|(_, row)| {
+            row.requests.failure.clone().filter(|failure| failure.skipped_until > Some(since))
         });
-        let (client, permits) = (Arc::new(self), Arc::new(Semaphore::new(AUTHENTICATIONS_MAX)));
-        let (mut authentications, mut refresh) = (JoinSet::new(), JoinSet::new());
-        let (mut enforced, mut ticker) = (client.gateway.enforced(), crate::runtime::aligned_ticker(TICK));
-        let (mut saved, mut reapplied) = (None, client.reapplied.clone());
-        loop {
-            tokio::select! {
-                Ok(()) = enforced.changed() => client.reconfigured(),
-                Ok(()) = reapplied.changed() => client.reconfigured(),
-                requests = client.cache().responders().requests() => for request in requests {
-                    authentications.spawn_boxed(client.clone().answer(request, permits.clone()));
-                },
-                _ = ticker.tick() => if refresh.is_empty() {
-                    let gateway = client.gateway.load().clone();
-                    let (cache, current) = (client.cache().clone(), gateway.clone());
-                    let save = move || {
-                        cache.save_urls(&current, &mut saved);
-                        saved
-                    };
-                    saved = raft::blocking::run_blocking(save).await.unwrap_or_default();
-                    refresh.spawn_boxed(client.clone().refresh(client.served(&gateway)));
-                },
-                Some(_) = authentications.join_next() => {}
-                Some(_) = refresh.join_next() => {}
-            }
+    if let Some(Failure { why, skipped_until, .. }) = unreachable {
+        return Err(Failure { skipped_until, ..failed(why) });
+    }
+    let address = HttpUrl::parse(url).map_err(|(why, _)| failed(why))?;
+    let revocations = shared.gateway.load().revocations.clone();
+    let response = query(&address, (ca, &link.serial[..]), &revocations, shared.now_s()).await;
+    shared.observe.metrics().revocations_fetched(match &response {
+        Ok(Ok(OcspStatus { is_revoked: true, .. })) => "ocsp-revoked",
+        Ok(Ok(_)) => "ocsp-good",
+        _ => "ocsp-failed",
+    });
+    match response {
+        Ok(Ok(status)) => Ok(status),
+        // The status 6 is "unauthorized", which also stands for an unknown certificate (RFC 5019, 2.2.3).
+        Ok(Err(error @ (OcspError::Unknown | OcspError::Refused(6)))) => {
+            Err(Failure { question: None, ..failed(error.text().to_owned()) })
+        }
+        Ok(Err(error)) => Err(failed(error.text().to_owned())),
+        // Some responders refuse an unknown CA with an HTTP status.
+        Err(error @ (FetchError::Status(_) | FetchError::Redirect(_) | FetchError::TooLong(_))) => {
+            Err(failed(error.to_string()))
+        }
+        Err(error) => {
+            Err(Failure { skipped_until: Some(Instant::now() + PAUSE), ..failed(error.to_string()) })
         }
     }
+}
 
-    fn cache(&self) -> &CrlCache {
-        self.gateway.crl_cache()
-    }
+/// Returns the newest usable status of any other node, so that the outcome does not depend on the node.
+async fn ask_other_nodes(shared: &Shared, link: &PathLink) -> Option<OcspStatus> {
+    let request = StatusRequest { issuer: link.issuer.0.to_vec(), serial: link.serial.clone() };
+    let others = Vec::from_iter((shared.view)().others.into_iter().map(|(node, _)| node));
+    let responses = shared.rpc.call_all(others, method::OCSP, request, RPC_TIMEOUT).await;
+    let now_s = shared.now_s();
+    let is_current = |it: &StatusResponse| it.this_update <= now_s + CLOCK_SKEW_S && now_s < it.next_update;
+    let usable = responses.into_values().filter(|it| it.is_known && (it.is_revoked || is_current(it)));
+    let StatusResponse { is_revoked, this_update, next_update, has_configured_signer, .. } =
+        usable.max_by_key(|it| (it.this_update, it.is_revoked))?;
+    Some(OcspStatus { is_revoked, this_update, next_update, has_configured_signer })
+}
 
-    /// Makes all statuses due. Forgets the failures, and the learned responders that fail, unless a tunnel needs them.
-    fn reconfigured(&self) {
-        // The configuration may name other responders.
-        self.answered.clear();
-        let gateway = self.gateway.load().clone();
-        let works = |url: &String, ca: &Certificate| self.failures.failed_at(url, IssuerId::of(ca)).is_none();
-        let mut served = self.served(&gateway);
-        self.cache().statuses().reconsider(|ca| served.contains_key(&ca));
-        self.cache().responders().retain(&gateway, |source| {
-            let is_needed =
-                |ca: &Certificate| self.cache().is_in_use(ca) || source.urls.iter().all(|url| works(url, ca));
-            source.certificates.iter().any(is_needed)
-        });
-        served.retain(|_, (ca, _)| self.cache().is_in_use(ca));
-        self.failures.reconsider(|url, scope| match scope {
-            Scope::Url => served.values().any(|(_, urls)| urls.contains(url)),
-            Scope::Issuer(ca) => served.get(&ca).is_some_and(|(_, urls)| urls.contains(url)),
-            Scope::Certificate => false,
-        });
-    }
-
-    fn served(&self, gateway: &Gateway) -> Served {
-        let sources = gateway.revocations.sources();
-        let configured = sources.ocsp.iter().filter(|(_, it)| !it.urls.is_empty());
-        let mut served: Served = configured.map(|(id, it)| (*id, (it.ca.clone(), it.urls.clone()))).collect();
-        for source in self.cache().responders().sources(gateway) {
-            for ca in &source.certificates {
-                let (_, urls) = served.entry(IssuerId::of(ca)).or_insert_with(|| (ca.clone(), Vec::new()));
-                let learned: Vec<String> =
-                    source.urls.iter().filter(|url| !urls.contains(url)).cloned().collect();
-                urls.extend(learned);
-            }
-        }
-        served
-    }
-
-    /// Gets the status for which an authentication waits. Dropping the request ends the wait.
-    async fn answer(self: Arc<Self>, request: Request, permits: Arc<Semaphore>) {
-        let _permit = permits.acquire().await;
-        let missing = &request.missing;
-        let link = missing.link();
-        if !self.cache().statuses().is_due(&link, self.cluster_clock.certificate_time_s()) {
-            return;
-        }
-        // A peer may be admitted without a status. Any of its responders may then be the first to return.
-        let learn_all = || missing.responders.iter().for_each(|url| self.learn(url, missing));
-        if request.settled.is_closed() {
-            learn_all();
-        } else if let Some((url, status)) =
-            self.ask(&missing.responders, &missing.issuer, &link, Some(&missing.certificate)).await
-        {
-            self.learn(url, missing);
-            self.record(&link, Some(status));
-        } else {
-            learn_all();
-            self.record(&link, self.ask_other_nodes(&link).await);
-        }
-    }
-
-    /// Learns `url` if the certificate names it. It then remains if it is removed from the configuration.
-    fn learn(&self, url: &String, MissingCrl { certificate, issuer, anchor, .. }: &MissingCrl) {
-        if certificate.ocsp_urls.contains(url) && !self.cache().responders().learn(url, issuer, *anchor) {
-            let why =
-                format!("the limit of {POINTS_MAX} OCSP responders, or of CAs for this one, is reached");
-            self.failed(url, issuer, why, Scope::Certificate);
-        }
-    }
-
-    /// Asks about the certificates of established tunnels whose status is due.
-    async fn refresh(self: Arc<Self>, served: Served) {
-        let wanted = self.cache().statuses().take_wanted(served.keys().copied().collect());
-        let each = futures_util::stream::iter(wanted);
-        each.for_each_concurrent(REFRESHES_MAX, |link| self.refresh_one(&served, link)).await;
-    }
-
-    async fn refresh_one(&self, served: &Served, link: PathLink) {
-        if let Some((ca, urls)) = served.get(&link.issuer) {
-            let answer = self.ask(urls, ca, &link, None).await;
-            self.record(&link, answer.map(|(_, status)| status));
-        }
-    }
-
-    fn record(&self, link: &PathLink, answer: Option<OcspStatus>) {
-        let statuses = self.cache().statuses();
-        let is_revoked = || statuses.get(link).is_some_and(|status| status.is_revoked);
-        let was_revoked = is_revoked();
-        statuses.record(link, answer, self.cluster_clock.certificate_time_s());
-        if is_revoked() && !was_revoked {
-            self.updated.notify_one();
-        }
-    }
-
-    /// Returns the first verified status and the URL that gave it. URLs that have failed are tried last.
-    /// `certificate` is that of `link`; only an authentication has it.
-    async fn ask<'u>(
-        &self,
-        urls: &'u [String],
-        issuer: &Certificate,
-        link: &PathLink,
-        certificate: Option<&Certificate>,
-    ) -> Option<(&'u String, OcspStatus)> {
-        let mut urls: Vec<&String> = urls.iter().collect();
-        urls.sort_by_cached_key(|url| self.failures.failed_at(url, link.issuer));
-        let mut answer = None;
-        let mut unknown = Vec::new();
-        for &url in &urls {
-            if self.failures.is_paused(url) {
-                continue;
-            }
-            match self.post(url, issuer, link).await {
-                Ok(status) => {
-                    self.observe.metrics().revocations_fetched(if status.is_revoked {
-                        "ocsp-revoked"
-                    } else {
-                        "ocsp-good"
-                    });
-                    self.failures.on_status(url, link.issuer);
-                    self.answered.insert(link.issuer);
-                    answer = Some((url, status));
-                    break;
-                }
-                Err((why, scope)) => {
-                    self.observe.metrics().revocations_fetched("ocsp-failed");
-                    if scope == Scope::Certificate {
-                        unknown.push((url, why));
-                    } else {
-                        self.failed(url, issuer, why, scope);
-                    }
-                }
-            }
-        }
-        // A responder that has failed in another way may be the one that serves this certificate.
-        let concerns_ca = unknown.len() == urls.len() && self.suggests_missing_data(link, certificate);
-        let scope = if concerns_ca { Scope::Issuer(link.issuer) } else { Scope::Certificate };
-        for (url, why) in unknown {
-            self.failed(url, issuer, why, scope);
-        }
-        answer
-    }
-
-    /// Returns whether a certificate that no responder knows is a fault of the responders: it once had a status, or
-    /// nothing gives a status for its CA.
-    fn suggests_missing_data(&self, link: &PathLink, certificate: Option<&Certificate>) -> bool {
-        let statuses = self.cache().statuses();
-        let has_lost_status = statuses.get(link).is_some() && !statuses.is_answered(link);
-        has_lost_status || !(self.answered.contains(link.issuer) || self.has_crl(link.issuer, certificate))
-    }
-
-    /// Returns whether a current CRL of `ca` covers `certificate`. Without a certificate, any scope counts.
-    fn has_crl(&self, ca: IssuerId, certificate: Option<&Certificate>) -> bool {
-        let revocations = self.gateway.load().revocations.clone();
-        let now_s = self.cluster_clock.certificate_time_s();
-        if let Some(certificate) = certificate {
-            return revocations.coverage(ca, certificate, now_s) == Coverage::Complete;
-        }
-        let lists = revocations.lists_of(ca);
-        lists.iter().any(|list| list.coverage(&lists, now_s) == Coverage::Complete)
-    }
-
-    async fn post(
-        &self,
-        url: &str,
-        issuer: &Certificate,
-        link: &PathLink,
-    ) -> Result<OcspStatus, (String, Scope)> {
-        let address = HttpUrl::parse(url).map_err(|(why, _)| (why, Scope::Url))?;
-        let (revocations, now_s) =
-            (self.gateway.load().revocations.clone(), self.cluster_clock.certificate_time_s());
-        let response = query(&address, (issuer, &link.serial[..]), &revocations, now_s).await;
-        let response = response.map_err(|error| (error.to_string(), Scope::of_fetch(&error, link.issuer)))?;
-        response.map_err(|error| (error.text().to_owned(), Scope::of_response(&error, link.issuer)))
-    }
-
-    fn failed(&self, url: &str, issuer: &Certificate, why: String, scope: Scope) {
-        let authority = name_text(&issuer.subject).unwrap_or_default();
-        let message = match scope {
-            Scope::Issuer(_) => format!("{why} (asked about a certificate from {authority})"),
-            Scope::Url | Scope::Certificate => why.clone(),
-        };
-        if self.failures.add(url, scope, &message) {
-            let url = url.to_owned();
-            self.observe.emit(Event::RevocationsFailed { authority, url, why, again_s: PAUSE.as_secs() });
-        }
-    }
-
-    /// Returns the newest usable status of any other node, so that the outcome does not depend on the node.
-    async fn ask_other_nodes(&self, link: &PathLink) -> Option<OcspStatus> {
-        let request = StatusRequest { issuer: link.issuer.0.to_vec(), serial: link.serial.clone() };
-        let others = Vec::from_iter((self.fetch_order)().others.into_iter().map(|(node, _)| node));
-        let responses = self.rpc.call_all(others, method::OCSP, request, RPC_TIMEOUT).await;
-        let now_s = self.cluster_clock.certificate_time_s();
-        let is_current =
-            |it: &StatusResponse| it.this_update <= now_s + CLOCK_SKEW_S && now_s < it.next_update;
-        let usable = responses.into_values().filter(|it| it.is_known && (it.is_revoked || is_current(it)));
-        let StatusResponse { is_revoked, this_update, next_update, has_configured_signer, .. } =
-            usable.max_by_key(|it| (it.this_update, it.is_revoked))?;
-        Some(OcspStatus { is_revoked, this_update, next_update, has_configured_signer })
-    }
+/// Registers the handler that serves this node's statuses.
+pub(super) fn register_handler(rpc: &Rpc, cache: CrlCache) {
+    rpc.register(method::OCSP, move |_, request: StatusRequest| {
+        let response = respond(&cache, request);
+        async move { response }
+    });
 }
 
 fn respond(cache: &CrlCache, StatusRequest { issuer, serial }: StatusRequest) -> StatusResponse {
@@ -301,65 +235,5 @@ fn respond(cache: &CrlCache, StatusRequest { issuer, serial }: StatusRequest) ->
             StatusResponse { is_known: true, is_revoked, this_update, next_update, has_configured_signer }
         }
         None => StatusResponse::default(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use crypto::certificate::RevocationList;
-    use raft::state::NodeId;
-
-    use super::*;
-    use crate::cluster::rpc::tests::TestNetwork;
-    use crate::revocation::fetch::tests::{ok_response, server};
-    use crate::revocation::tests::{Ca, VALID_PERIOD, certificates};
-
-    const UNAUTHORIZED: &[u8] = &[0x30, 3, 0x0a, 1, 6];
-
-    /// Asks `urls` about a certificate, and returns for each whether health then names it.
-    async fn reported(client: &OcspClient, urls: &[String], ca: &Certificate, link: &PathLink) -> Vec<bool> {
-        client.failures.reconsider(|_, _| false);
-        assert!(client.ask(urls, ca, link, None).await.is_none());
-        let text = client.failures.messages().concat();
-        urls.iter().map(|url| text.contains(url.as_str())).collect()
-    }
-
-    #[tokio::test]
-    async fn unknown_certificate_is_reported_only_if_the_responders_lack_data() {
-        let root = Ca::root("corp");
-        let ca = certificates(&root).remove(0);
-        let link = PathLink { issuer: IssuerId::of(&ca), serial: vec![7] };
-        let (refusing, _) = server(ok_response(UNAUTHORIZED), false).await;
-        let (broken, _) = server(ok_response(b"<html>"), false).await;
-        let both = [refusing, broken];
-        let one = &both[..1];
-        let client = OcspClient {
-            reapplied: watch::channel(()).1,
-            rpc: TestNetwork::default().connect(NodeId(1)),
-            gateway: CurrentGateway::default(),
-            observe: Observe::new(),
-            cluster_clock: ClusterClock::default(),
-            fetch_order: Box::new(FetchOrder::default),
-            failures: Failures::default(),
-            answered: AnsweredCas::default(),
-            updated: Arc::default(),
-        };
-        assert_eq!(reported(&client, one, &ca, &link).await, [true], "after a restart");
-        client.answered.insert(link.issuer);
-        assert_eq!(reported(&client, one, &ca, &link).await, [false], "another certificate has a status");
-        client.reconfigured();
-        assert_eq!(reported(&client, one, &ca, &link).await, [true], "a new configuration");
-
-        let crl = root.revoke(&[], (1_000, VALID_PERIOD.1));
-        let list = RevocationList::parse_all(&crl, &certificates(&root)).unwrap().remove(0);
-        client.gateway.load().revocations.put(Arc::new(list));
-        assert_eq!(reported(&client, one, &ca, &link).await, [false], "a CRL stands in");
-
-        let good =
-            OcspStatus { is_revoked: false, this_update: 0, next_update: 1, has_configured_signer: false };
-        client.record(&link, Some(good));
-        client.record(&link, None);
-        assert_eq!(reported(&client, one, &ca, &link).await, [true], "a lost status");
-        assert_eq!(reported(&client, &both, &ca, &link).await, [false, true], "the other responder fails");
     }
 }

@@ -2,15 +2,19 @@
 
 mod cache;
 mod deltas;
+mod health;
+mod responders;
 
-use crypto::certificate::{Certificate, MissingCrl};
-use ipsec::policy::CrlDiscovery;
-use node_config::crl_points::POINTS_MAX;
+use crypto::certificate::RevocationList;
+use ipsec::policy::{CrlDiscovery, CrlSource};
+use node_config::crl_cache::{CachedCrl, StoreOutcome};
 
+use super::crl::{RANK_DELAY, download, is_due, sync_source};
+use super::fetch::Validators;
+use super::sources::Requests;
 use super::*;
 pub use crate::ca::Ca;
 use crate::cluster::rpc::tests::TestNetwork;
-use crate::cluster::time::ClusterClock;
 use crate::revocation::fetch::tests::{ok_response, server};
 
 /// A validity period from 2026 into the far future.
@@ -30,14 +34,34 @@ pub fn gateway(ca: &Ca, urls: &[&str]) -> Gateway {
     Gateway { revision: 1, crl_sources: vec![Arc::new(source)], ..Gateway::default() }
 }
 
-fn new_updater(rpc: &Rpc, configuration: &Gateway, place: FetchOrder) -> CrlUpdater {
+fn new_updater(rpc: &Rpc, configuration: &Gateway, view: View) -> Updater {
     let gateway = CurrentGateway::default();
-    let revocations = Default::default();
+    let revocations = crypto::certificate::Revocations::default();
+    revocations.set_sources((*configuration.revocations.sources()).clone());
     gateway.enforce(Arc::new(Gateway { revocations, ..configuration.clone() }));
     let mut updater =
-        CrlUpdater::new(rpc.clone(), gateway, Observe::new(), ClusterClock::default(), move || place.clone());
-    updater.reconfigured();
+        Updater::new(rpc.clone(), gateway, Observe::new(), ClusterClock::default(), move || view.clone());
+    updater.update_sources();
     updater
+}
+
+/// Returns the updater of a node that is alone.
+fn alone(configuration: &Gateway) -> Updater {
+    new_updater(&TestNetwork::default().connect(NodeId(1)), configuration, View::default())
+}
+
+fn ranked(rank: u32, others: Vec<(NodeId, String)>) -> View {
+    View { rank, others, cas_in_use: None }
+}
+
+impl Updater {
+    fn cache(&self) -> &CrlCache {
+        self.shared.cache()
+    }
+
+    fn requests<T>(&self, url: &str, read: impl FnOnce(&mut Requests) -> T) -> T {
+        read(&mut self.shared.sources.lock().crl(url).unwrap().requests)
+    }
 }
 
 fn events(observe: &Observe) -> Vec<String> {
@@ -55,6 +79,8 @@ fn fetch_is_due_by_rank_and_crl_age() {
         CachedCrl { list: Arc::new(list), hash: [0; 32], confirmed_at }
     };
     let (day, minute) = (86_400, 60);
+    let mut requests = Requests::new();
+    (requests.added_at, requests.next) = (now, now);
     for (what, cached, rank, after_s, due) in [
         ("no CRL: the leader fetches immediately", None, 0, 0_u32, true),
         ("no CRL: the second node waits", None, 1, 14, false),
@@ -67,23 +93,23 @@ fn fetch_is_due_by_rank_and_crl_age() {
         ("valid for one minute", Some(cached(minute, Some(now))), 0, 10, true),
         ("valid for ten minutes", Some(cached(10 * minute, Some(now))), 0, 74, false),
     ] {
-        let tries = FetchState::new(now);
         let now_s = VALID_PERIOD.0 as i64 + i64::from(after_s);
-        assert_eq!(tries.is_due(cached.as_ref(), rank, now + after_s * second, now_s), due, "{what}");
-        let in_progress = FetchState { started_at: Some(now), ..FetchState::new(now) };
-        assert!(!in_progress.is_due(cached.as_ref(), rank, now + after_s * second, now_s), "{what}");
+        assert_eq!(is_due(&requests, cached.as_ref(), rank, now + after_s * second, now_s), due, "{what}");
     }
 
     let crl = cached(day, Some(now));
     for (remaining_s, interval_s) in
         [(9_000_i64, 3_600_u32), (900, 450), (5, 10), (-5, 10), (-60, 30), (-9_000, 3_600)]
     {
-        let is_due = |after_s: u32| {
+        let is_due_after = |after_s: u32| {
             let now_s = crl.list.next_update - remaining_s + i64::from(after_s);
-            FetchState::new(now).is_due(Some(&crl), 0, now + after_s * second, now_s)
+            is_due(&requests, Some(&crl), 0, now + after_s * second, now_s)
         };
-        assert!(!is_due(interval_s - 1) && is_due(interval_s), "confirmed {remaining_s} s before expiry");
+        assert!(!is_due_after(interval_s - 1) && is_due_after(interval_s), "{remaining_s} s before expiry");
     }
+
+    requests.reset_at = Some(now + second);
+    assert!(is_due(&requests, Some(&crl), 0, now + second, 0), "a confirmation from before an apply");
 }
 
 #[test]
@@ -98,103 +124,27 @@ fn sync_prefers_first_node_and_rotates_through_others() {
 async fn failed_fetches_back_off_exponentially() {
     let root = Ca::root("corp");
     let url = "http://pki.example.org/corp.crl";
-    let mut updater = new_updater(
-        &TestNetwork::default().connect(NodeId(1)),
-        &gateway(&root, &[url]),
-        FetchOrder::default(),
-    );
-    let mut waits = Vec::new();
-    for _ in 0..9 {
-        let start = Instant::now();
-        updater.on_task_finished(TaskResult::Fetched {
-            url: url.into(),
-            result: Err("the server returned 404".into()),
-        });
-        let tries = &updater.fetches[url];
-        waits.push((tries.next - start).as_secs());
-        assert!(!tries.is_due(None, 0, start, 0) && tries.is_due(None, 0, tries.next, 0));
-    }
-    assert_eq!(waits, [10, 20, 40, 80, 160, 320, 640, 900, 900]);
-    let emitted = events(&updater.observe);
-    assert_eq!(
-        emitted[0],
-        r#"config revocations-failed authority=corp url=http://pki.example.org/corp.crl why="the server returned 404" again_s=10"#
-    );
+    let updater = alone(&gateway(&root, &[url]));
+    let fail = |why: &str| {
+        let start = updater.requests(url, |it| it.next);
+        crl::record(&updater.shared, url, Err(why.into()), start);
+        updater.requests(url, |it| {
+            assert!(!is_due(it, None, 0, start, 0) && is_due(it, None, 0, it.next, 0));
+            (it.next - start).as_secs()
+        })
+    };
+    assert_eq!([(); 9].map(|()| fail("the server returned 404")), [10, 20, 40, 80, 160, 320, 640, 900, 900]);
+    let start = r#"config revocations-failed authority=corp url=http://pki.example.org/corp.crl why="the server returned 404" again_s="#;
+    assert!(events(&updater.shared.observe)[0].starts_with(start));
 
-    let expiry = updater.cluster_clock.certificate_time_s() as u64 + 300;
+    let expiry = updater.shared.now_s() as u64 + 300;
     updater.cache().store(url, &root.revoke(&[], (1_000, expiry)), &certificates(&root)).unwrap();
-    updater.on_task_finished(TaskResult::Fetched { url: url.into(), result: Err("timed out".into()) });
-    let wait_s = updater.fetches[url].next.duration_since(Instant::now()).as_secs();
+    updater.shared.sources.lock().update(&updater.gateway, updater.cache());
+    let wait_s = fail("timed out");
     assert!((100..=150).contains(&wait_s), "{wait_s} s, five minutes before the CRL expires");
 
-    let version = Validators::default();
-    updater
-        .on_task_finished(TaskResult::Fetched { url: url.into(), result: Ok((StoreOutcome::Same, version)) });
-    assert_eq!(updater.fetches[url].backoff, BACKOFF_MIN);
-}
-
-#[tokio::test]
-async fn lasting_outage_is_reported_until_any_node_reaches_a_mirror() {
-    let root = Ca::root("corp");
-    let urls = ["http://pki.example.org/corp.crl", "http://mirror.example.org/corp.crl"];
-    let rpc = TestNetwork::default().connect(NodeId(1));
-    // At this rank, no real fetch is due during the test.
-    let order = FetchOrder { rank: 1_000, others: Vec::new() };
-    let mut updater = new_updater(&rpc, &gateway(&root, &urls), order);
-    let is_reported = |updater: &mut CrlUpdater| {
-        updater.start_due_work();
-        updater.observe.health().iter().any(|it| it.code == "revocations-missing")
-    };
-    for url in urls {
-        updater.cache().store(url, &root.revoke(&[], VALID_PERIOD), &certificates(&root)).unwrap();
-        updater.on_task_finished(TaskResult::Fetched { url: url.into(), result: Err("timed out".into()) });
-    }
-    assert!(!is_reported(&mut updater), "one failure");
-    for state in updater.fetches.values_mut() {
-        state.failing_since = state.failing_since.map(|since| since - REFRESH_INTERVAL_MAX);
-    }
-    assert!(is_reported(&mut updater), "an hour later");
-    updater.make_all_due();
-    assert!(is_reported(&mut updater), "a new configuration");
-    updater.cache().confirm(urls[1], Instant::now());
-    assert!(!is_reported(&mut updater), "another node has reached the mirror");
-    updater.make_all_due();
-    assert!(!is_reported(&mut updater), "an ended outage does not return");
-    let newer = root.revoke(&[7], (VALID_PERIOD.0 + 1, VALID_PERIOD.1));
-    updater.cache().store(urls[0], &newer, &certificates(&root)).unwrap();
-    assert!(is_reported(&mut updater), "the mirror has an older CRL");
-
-    let started_at = Instant::now() - LIMITS.time;
-    let state = FetchState { started_at: Some(started_at), ..FetchState::new(started_at) };
-    updater.fetches.insert(urls[0].to_owned(), state);
-    updater.cache().confirm(urls[0], started_at + RANK_DELAY);
-    updater.on_task_finished(TaskResult::Fetched { url: urls[0].into(), result: Err("timed out".into()) });
-    updater.end_outages();
-    assert_eq!(updater.fetches[urls[0]].failing_since, None, "another node has succeeded during the fetch");
-}
-
-#[tokio::test]
-async fn crl_file_ends_the_outage_of_a_learned_url() {
-    const URL: &str = "http://pki.example.org/corp.crl";
-    let root = Ca::root("corp");
-    let cas = certificates(&root);
-    let crl = |this_update: u64| root.revoke(&[], (this_update, VALID_PERIOD.1));
-    for (what, configuration, file_date, outages) in [
-        ("an older file", following(&root), 999, 1),
-        ("the same CRL", following(&root), 1_000, 0),
-        ("a newer file", following(&root), 1_001, 0),
-        ("a configured URL", gateway(&root, &[URL]), 1_001, 1),
-    ] {
-        let rpc = TestNetwork::default().connect(NodeId(1));
-        let mut updater = new_updater(&rpc, &configuration, FetchOrder::default());
-        let file = RevocationList::parse_all(&crl(file_date), &cas).unwrap().remove(0);
-        updater.gateway.load().revocations.put(Arc::new(file));
-        updater.cache().learned().learn(URL, &cas[0], IssuerId::of(&cas[0]));
-        updater.cache().store(URL, &crl(1_000), &cas).unwrap();
-        updater.reconfigured();
-        updater.on_task_finished(TaskResult::Fetched { url: URL.into(), result: Err("timed out".into()) });
-        assert_eq!(updater.outages(Instant::now() + REFRESH_INTERVAL_MAX).len(), outages, "{what}");
-    }
+    crl::record(&updater.shared, url, Ok((StoreOutcome::Same, Validators::default())), Instant::now());
+    assert_eq!(fail("timed out"), 10);
 }
 
 /// A download is verified before it is cached or shared.
@@ -215,7 +165,7 @@ async fn invalid_download_leaves_cache_unchanged() {
             cache.store(&url, &root.revoke(&[7], VALID_PERIOD), &source.certificates).unwrap();
         }
         let result =
-            fetch_one(url.clone(), Validators::default(), source.certificates.clone(), cache.clone()).await;
+            download(url.clone(), Validators::default(), source.certificates.clone(), cache.clone()).await;
         assert_eq!(result.map(|(taken, _)| taken), expected.map_err(str::to_owned));
         assert_eq!(cache.get(&url).map(|cached| cached.list.len()), Some(1));
     }
@@ -233,9 +183,8 @@ async fn one_node_fetches_crl_for_cluster() {
     let mut nodes = Vec::new();
     for me in 0..3 {
         let others = (0..3).filter(|it| *it != me).map(|it| (NodeId(it), format!("edge-{it}"))).collect();
-        let updater =
-            new_updater(&wire.connect(NodeId(me)), &configuration, FetchOrder { rank: me as u32, others });
-        nodes.push((updater.gateway.clone(), updater.observe.clone()));
+        let updater = new_updater(&wire.connect(NodeId(me)), &configuration, ranked(me as u32, others));
+        nodes.push((updater.shared.gateway.clone(), updater.shared.observe.clone()));
         tokio::spawn(updater.run());
     }
     let start = Instant::now();
@@ -263,14 +212,13 @@ async fn one_node_fetches_crl_for_cluster() {
 async fn crl_that_arrives_during_the_selection_of_a_revision_is_in_force_under_it() {
     const URL: &str = "http://pki.example.org/corp.crl";
     let root = Ca::root("corp");
-    let rpc = TestNetwork::default().connect(NodeId(1));
-    let mut updater = new_updater(&rpc, &gateway(&root, &[URL]), FetchOrder::default());
+    let mut updater = alone(&gateway(&root, &[URL]));
     let next = Arc::new(Gateway { revision: 2, ..gateway(&root, &[URL]) });
     updater.cache().fill(&next);
     updater.cache().store(URL, &root.revoke(&[7], VALID_PERIOD), &certificates(&root)).unwrap();
-    updater.activate(URL, URL);
-    updater.gateway.enforce(next.clone());
-    updater.reconfigured();
+    crl::activate(&updater.shared, URL, URL);
+    updater.shared.gateway.enforce(next.clone());
+    updater.update_sources();
     assert_eq!(next.revocations.lists_of(IssuerId::of(&certificates(&root)[0])).len(), 1);
 }
 
@@ -282,12 +230,18 @@ fn following(ca: &Ca) -> Gateway {
 
 fn missing(ca: &Ca, urls: &[&str]) -> MissingCrl {
     let issuer = certificates(ca).remove(0);
+    let urls = Vec::from_iter(urls.iter().map(|&url| url.to_owned()));
+    let issued = ca.issue_with("peer", &[], crate::ca::Key::P256, |params| {
+        let points = urls.iter().map(|url| rcgen::CrlDistributionPoint { uris: vec![url.clone()] });
+        params.crl_distribution_points = points.collect();
+    });
+    let certificate = Certificate::from_pem(issued.certificate.as_bytes()).unwrap().remove(0);
     MissingCrl {
-        urls: urls.iter().map(|&url| url.to_owned()).collect(),
+        urls,
         responders: Vec::new(),
         delta_urls: Vec::new(),
         signers: Vec::new(),
-        certificate: issuer.clone(),
+        certificate,
         anchor: IssuerId::of(&issuer),
         issuer,
     }
@@ -301,9 +255,9 @@ async fn named_crl_is_in_force_when_the_wait_ends() {
     let (broken, attempts) = server(ok_response(b"<html>"), false).await;
     let wire = TestNetwork::default();
     let [leader, last] = [0, 1].map(|me| {
-        let order = FetchOrder { rank: 9 * me as u32, others: vec![(NodeId(1 - me), "other".to_owned())] };
+        let order = ranked(9 * me as u32, vec![(NodeId(1 - me), "other".to_owned())]);
         let updater = new_updater(&wire.connect(NodeId(me)), &following(&root), order);
-        let gateway = updater.gateway.clone();
+        let gateway = updater.shared.gateway.clone();
         tokio::spawn(updater.run());
         gateway
     });
@@ -355,7 +309,7 @@ async fn unanswered_point_is_stored_shared_and_kept_while_a_tunnel_depends_on_it
     let [owner_rpc, rpc] = [1, 2].map(|node| wire.connect(NodeId(node)));
     let owner = CrlCache::open(dir.path());
     share::register_handler(&owner_rpc, owner.clone());
-    let mut standby = new_updater(&rpc, &gateway, FetchOrder::default());
+    let mut standby = new_updater(&rpc, &gateway, View::default());
 
     owner.learned().learn(URL, &issuer, anchor);
     owner.learned().retain(&gateway, |_| false);
@@ -369,8 +323,9 @@ async fn unanswered_point_is_stored_shared_and_kept_while_a_tunnel_depends_on_it
 
         standby.cache().set_cas_in_use(cas.clone());
         share::sync_from(&rpc, NodeId(1), standby.cache(), &gateway).await.unwrap();
-        standby.reconfigured();
-        assert_eq!(standby.fetches.len(), cas.len());
+        standby.shared.sources.lock().forget_unused(&gateway, standby.cache(), 0);
+        standby.update_sources();
+        assert_eq!(standby.shared.sources.lock().rows.len(), cas.len());
     }
     share::sync_from(&rpc, NodeId(1), standby.cache(), &gateway).await.unwrap();
     assert!(standby.cache().sources(&gateway).is_empty(), "a forgotten URL does not return");

@@ -30,8 +30,6 @@ fn newest_crl_of_the_right_ca_is_kept() {
     cache.confirm(URL, now);
     cache.confirm(URL, now - Duration::from_secs(1));
     assert_eq!(cache.get(URL).and_then(|cached| cached.confirmed_at), Some(now));
-    cache.mark_unconfirmed();
-    assert_eq!(cache.get(URL).and_then(|cached| cached.confirmed_at), None);
 }
 
 /// The CRL must be in force before any client can be admitted.

@@ -24,9 +24,8 @@ async fn one_wait_covers_base_and_delta_and_both_are_shared() {
     let (delta, _) = server(ok_response(&root.delta_crl((2, 1), &[8], &[], VALID_PERIOD)), false).await;
     let (base, _) = server(ok_response(&root.base_crl(1, &[7], VALID_PERIOD, &delta)), false).await;
     let wire = TestNetwork::default();
-    let order = FetchOrder { rank: 9, others: Vec::new() };
-    let updater = new_updater(&wire.connect(NodeId(1)), &following(&root), order);
-    let current = updater.gateway.clone();
+    let updater = new_updater(&wire.connect(NodeId(1)), &following(&root), ranked(9, Vec::new()));
+    let current = updater.shared.gateway.clone();
     tokio::spawn(updater.run());
     current.crl_cache().fetch(&[missing(&root, &[&base])]).await;
     assert_eq!(in_force(&current.load(), &root), 2);
@@ -64,8 +63,7 @@ fn stored_delta_is_in_force_after_restart_if_urls_are_followed() {
 #[tokio::test]
 async fn delta_demands_its_base_and_is_forgotten_when_no_base_names_it() {
     let root = Ca::root("corp");
-    let rpc = TestNetwork::default().connect(NodeId(1));
-    let mut updater = new_updater(&rpc, &configured(&root), FetchOrder::default());
+    let mut updater = alone(&configured(&root));
     for (url, crl, is_demanded, cached) in [
         (BASE_URL, root.base_crl(1, &[], VALID_PERIOD, DELTA_URL), false, 1),
         (DELTA_URL, root.delta_crl((2, 1), &[], &[], VALID_PERIOD), false, 2),
@@ -73,11 +71,9 @@ async fn delta_demands_its_base_and_is_forgotten_when_no_base_names_it() {
         (BASE_URL, root.base_crl(5, &[], VALID_PERIOD, "http://pki.example.org/5+.crl"), false, 1),
     ] {
         updater.cache().store(url, &crl, &certificates(&root)).unwrap();
-        updater.activate(url, url);
-        let sources = updater.cache().sources(&updater.gateway.load());
-        updater.track(&sources);
-        updater.forget_others(&sources);
-        let demanded = std::mem::take(&mut updater.fetches.get_mut(BASE_URL).unwrap().is_demanded);
+        crl::activate(&updater.shared, url, url);
+        updater.update_sources();
+        let demanded = updater.requests(BASE_URL, |it| std::mem::take(&mut it.is_demanded));
         assert_eq!((demanded, updater.cache().all().len()), (is_demanded, cached));
     }
 }

@@ -1,0 +1,237 @@
+//! The table of revocation sources: each CRL URL and each OCSP responder of a CA, with the state of its requests.
+//!
+//! ```text
+//!   `crl` and `ocsp.url` ──────────────────────────┐
+//!   the URLs in the certificates of peers ─────────┼─> Sources ─> `crl` and `ocsp` ask, `health` reports
+//!   the delta CRLs that the base CRLs announce ────┘
+//! ```
+//!
+//! The rows are derived again whenever their inputs may have changed. A failure stays in its row, and the source is
+//! retried, until it answers or the row is no longer derived.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crypto::certificate::{Certificate, IssuerId, PathLink, name_text};
+use ipsec::policy::{CrlSource, Gateway};
+use node_config::crl_cache::{CachedCrl, CrlCache};
+use node_observe::{Event, Observe};
+use tokio::time::Instant;
+
+use super::fetch::Validators;
+
+/// The first retry delay after a failure, and the least time between two events about one source.
+pub(super) const PAUSE: Duration = Duration::from_secs(10);
+/// The retry delay doubles with each failure, up to this.
+pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(900);
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Key {
+    Crl(String),
+    /// One URL may be asked about several CAs and serve only some of them, so it has a row for each.
+    Responder(IssuerId, String),
+}
+
+#[derive(Default)]
+pub(super) struct Sources {
+    pub rows: BTreeMap<Key, Source>,
+    /// Whether the cache may have CRLs of URLs that have no row.
+    pub has_leftovers: bool,
+}
+
+pub(super) struct Source {
+    /// The name of the authority and its CAs. `urls` is unused.
+    pub of: CrlSource,
+    pub is_configured: bool,
+    /// Whether a tunnel of the cluster has a certificate from one of the CAs.
+    pub is_in_use: bool,
+    /// Whether a recent login at this node has named the URL.
+    pub is_named: bool,
+    /// The current CRL of a CRL URL.
+    pub cached: Option<CachedCrl>,
+    pub requests: Requests,
+}
+
+/// This node's requests to one source.
+pub(super) struct Requests {
+    pub added_at: Instant,
+    /// When a configuration was last applied. Earlier answers are then due again.
+    pub reset_at: Option<Instant>,
+    /// The earliest time for the next attempt, unless a login needs it.
+    pub next: Instant,
+    backoff: Duration,
+    pub failure: Option<Failure>,
+    pub answered_at: Option<Instant>,
+    reported_at: Option<Instant>,
+    /// The validators of the last CRL. This and the remaining fields are for downloads only.
+    pub version: Validators,
+    pub started_at: Option<Instant>,
+    pub finished_at: Option<Instant>,
+    /// Whether the next download starts at once, whatever the node's rank and the retry delay.
+    pub is_demanded: bool,
+}
+
+#[derive(Clone)]
+pub(super) struct Failure {
+    /// The start of the first request that has failed since the last answer.
+    pub since: Instant,
+    pub why: String,
+    /// The certificate about which a responder is asked again. Without one, its failure lapses instead.
+    pub question: Option<PathLink>,
+    /// Until when an unreachable responder is skipped.
+    pub skipped_until: Option<Instant>,
+}
+
+impl Key {
+    pub fn url(&self) -> &String {
+        let (Key::Crl(url) | Key::Responder(_, url)) = self;
+        url
+    }
+}
+
+impl Sources {
+    /// Derives the rows.
+    pub fn update(&mut self, gateway: &Gateway, cache: &CrlCache) {
+        let mut old = std::mem::take(&mut self.rows);
+        let mut add = |key: Key, authority: &str, ca: &Certificate, is_configured: bool| {
+            let learned = if matches!(key, Key::Crl(_)) { cache.learned() } else { cache.responders() };
+            let row = self.rows.entry(key).or_insert_with_key(|key| Source {
+                of: CrlSource { authority: authority.to_owned(), certificates: Vec::new(), urls: Vec::new() },
+                is_configured,
+                is_in_use: false,
+                is_named: learned.is_recent(key.url()),
+                cached: cache.get(key.url()).filter(|_| matches!(key, Key::Crl(_))),
+                requests: old.remove(key).map_or_else(Requests::new, |row| row.requests),
+            });
+            row.is_in_use |= cache.is_in_use(ca);
+            if !row.of.certificates.contains(ca) {
+                row.of.certificates.push(ca.clone());
+            }
+        };
+        for (at, source) in cache.sources(gateway).iter().enumerate() {
+            for (url, ca) in pairs(source) {
+                add(Key::Crl(url.clone()), &source.authority, ca, at < gateway.crl_sources.len());
+            }
+        }
+        for (id, responders) in &gateway.revocations.sources().ocsp {
+            let name = name_text(&responders.ca.subject).unwrap_or_default();
+            for url in &responders.urls {
+                add(Key::Responder(*id, url.clone()), &name, &responders.ca, true);
+            }
+        }
+        for source in cache.responders().sources(gateway) {
+            for (url, ca) in pairs(&source) {
+                add(Key::Responder(IssuerId::of(ca), url.clone()), &source.authority, ca, false);
+            }
+        }
+        for row in self.rows.values_mut() {
+            // Another node has reached the URL since.
+            let confirmed_at = row.cached.as_ref().and_then(|cached| cached.confirmed_at);
+            row.requests.failure.take_if(|failure| confirmed_at >= Some(failure.since));
+        }
+        self.has_leftovers |= !old.is_empty();
+    }
+
+    /// Forgets the learned URLs that do not work, unless a tunnel or a recent login depends on them.
+    pub fn forget_unused(&self, gateway: &Gateway, cache: &CrlCache, now_s: i64) {
+        cache.learned().retain(gateway, |source| {
+            let works = |url: &String, ca: &Certificate| cache.get(url).is_some() && ca.valid.1 >= now_s;
+            pairs(source).any(|(url, ca)| cache.is_in_use(ca) || works(url, ca))
+        });
+        cache.responders().retain(gateway, |source| {
+            let row = |url: &String, ca| self.rows.get(&Key::Responder(IssuerId::of(ca), url.clone()));
+            let works = |url, ca| row(url, ca).is_none_or(|row| row.requests.failure.is_none());
+            pairs(source).any(|(url, ca)| cache.is_in_use(ca) || works(url, ca))
+        });
+    }
+
+    /// Makes every source due.
+    pub fn reset(&mut self) {
+        let now = Instant::now();
+        for Source { requests, .. } in self.rows.values_mut() {
+            requests.reset_at = Some(now);
+            requests.next = now;
+            requests.backoff = PAUSE;
+            requests.reported_at = None;
+            requests.version = Validators::default();
+            // A download in progress may have begun before the CRL that the administrator expects was published.
+            requests.is_demanded |= requests.started_at.is_some();
+            if let Some(failure) = &mut requests.failure {
+                failure.skipped_until = None;
+            }
+        }
+    }
+
+    pub fn crl(&mut self, url: &str) -> Option<&mut Source> {
+        self.rows.get_mut(&Key::Crl(url.to_owned()))
+    }
+
+    pub fn crls_mut(&mut self) -> impl Iterator<Item = (&String, &mut Source)> {
+        self.rows.iter_mut().filter(|(key, _)| matches!(key, Key::Crl(_))).map(|(key, row)| (key.url(), row))
+    }
+
+    /// Returns the CAs that have a responder.
+    pub fn served_cas(&self) -> BTreeSet<IssuerId> {
+        let issuer = |key: &Key| if let Key::Responder(ca, _) = key { Some(*ca) } else { None };
+        self.rows.keys().filter_map(issuer).collect()
+    }
+
+    pub fn responders(&self, ca: IssuerId) -> impl Iterator<Item = (&String, &Source)> {
+        let rows = self.rows.range(Key::Responder(ca, String::new())..);
+        rows.take_while(move |(key, _)| matches!(key, Key::Responder(id, _) if *id == ca))
+            .map(|(key, row)| (key.url(), row))
+    }
+}
+
+impl Source {
+    /// Emits `revocations-failed`, at most once in `PAUSE`.
+    pub fn report(&mut self, observe: &Observe, url: &str, why: String) {
+        let now = Instant::now();
+        if self.requests.reported_at.is_none_or(|at| now >= at + PAUSE) {
+            self.requests.reported_at = Some(now);
+            let again_s = self.requests.next.duration_since(now).as_secs_f64().round() as u64;
+            let authority = self.of.authority.clone();
+            observe.emit(Event::RevocationsFailed { authority, url: url.to_owned(), why, again_s });
+        }
+    }
+}
+
+impl Requests {
+    pub fn new() -> Requests {
+        let now = Instant::now();
+        Requests {
+            added_at: now,
+            reset_at: None,
+            next: now,
+            backoff: PAUSE,
+            failure: None,
+            answered_at: None,
+            reported_at: None,
+            version: Validators::default(),
+            started_at: None,
+            finished_at: None,
+            is_demanded: false,
+        }
+    }
+
+    pub fn on_answer(&mut self, now: Instant) {
+        self.failure = None;
+        self.answered_at = Some(now);
+        self.next = now;
+        self.backoff = PAUSE;
+    }
+
+    /// Records a failure, and delays the retry by at most `longest`. Requests that logins add do not delay it further.
+    pub fn on_failure(&mut self, failure: Failure, longest: Duration, now: Instant) {
+        let since = self.failure.as_ref().map_or(failure.since, |earlier| earlier.since);
+        self.failure = Some(Failure { since, ..failure });
+        if self.next <= now {
+            self.next = now + self.backoff.min(longest);
+            self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
+        }
+    }
+}
+
+fn pairs(source: &CrlSource) -> impl Iterator<Item = (&String, &Certificate)> {
+    source.urls.iter().flat_map(|url| source.certificates.iter().map(move |ca| (url, ca)))
+}
