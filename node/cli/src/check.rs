@@ -9,7 +9,8 @@ use ipsec::policy::Gateway;
 use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
 use node_api::{rows, variant_name};
-use node_config::{GatewaySource, Report};
+use node_config::diagnostic::{Code, Level};
+use node_config::{Diagnostic, GatewaySource, Report};
 use serde::Serialize;
 
 use super::Context;
@@ -79,11 +80,28 @@ pub fn examine(path: &Path, kind: Option<Kind>) -> Result<(Kind, Report, PortsPe
         None => guess(path, &node_config::read_text(path)?),
     };
     match kind {
-        Kind::Node => super::run::read(path).map(|(_, report)| (kind, report, BTreeMap::new())),
+        Kind::Node => examine_node(path).map(|report| (kind, report, BTreeMap::new())),
         Kind::Gateway => GatewaySource::load(path).map(|loaded| {
             (kind, loaded.report, loaded.gateway.as_ref().map(ports_per_client).unwrap_or_default())
         }),
     }
+}
+
+/// Reads node.toml, and also the files that a node can start without.
+fn examine_node(path: &Path) -> Result<Report, UserError> {
+    const KEY: &str = "api_cert";
+    let (config, mut report) = super::run::read(path)?;
+    if let Some(problem) = config.as_ref().and_then(node_daemon::api_certificate_problem) {
+        let is_setting =
+            |at: &usize| !report.text[..*at].rsplit('\n').next().is_some_and(|it| it.contains('#'));
+        let at = report.text.match_indices(KEY).map(|(at, _)| at).find(is_setting);
+        let span = at.map_or(0..0, |at| at..at + KEY.len());
+        let found =
+            Diagnostic::error(Code::File, span, problem).help("the API cannot start with these files");
+        report.diagnostics.push(Diagnostic { level: Level::Warning, ..found });
+        report.diagnostics.sort_by_key(|it| it.span.start);
+    }
+    Ok(report)
 }
 
 fn ports_per_client(gateway: &Gateway) -> PortsPerClient {

@@ -8,9 +8,10 @@ use crypto::certificate::Certificate;
 use ipsec::policy::{Connection, Identity};
 use node_api::error::UserError;
 
+use crate::diagnostic::Code;
 use crate::model::{Table, Value};
 use crate::source::referenced_files;
-use crate::{GatewaySource, compile_committed, rejection_error};
+use crate::{Diagnostic, GatewaySource, compile_committed, rejection_error};
 
 impl GatewaySource {
     /// Puts the certificates and keys of the revision in force in place of those that they have replaced. `history` begins with
@@ -44,7 +45,8 @@ impl GatewaySource {
         key: &Secret,
         connection: Option<&str>,
     ) -> Result<GatewaySource, UserError> {
-        let leaf = Certificate::from_pem(chain.as_bytes()).ok().and_then(|all| all.into_iter().next());
+        let certificates = Certificate::from_pem(chain.as_bytes()).unwrap_or_default();
+        let leaf = certificates.first().cloned();
         let leaf = leaf.ok_or_else(|| UserError::usage("the file contains no readable PEM certificate"))?;
         let (gateway, _) = compile_committed(self, 0).map_err(|errors| rejection_error(&errors))?;
         // The daemon would turn that on with the new revision.
@@ -89,10 +91,16 @@ impl GatewaySource {
                 .files
                 .extend([(chain_file.to_owned(), chain.clone()), (key_file.to_owned(), key.clone())]);
         }
-        match renewed.complete(Path::new("")) {
-            (Some(_), _) => Ok(renewed),
-            (None, diagnostics) => Err(UserError { tries: Vec::new(), ..rejection_error(&diagnostics) }),
+        let (_, mut diagnostics) = renewed.complete(Path::new(""));
+        // The expired certificate of another connection must not keep this one from being renewed.
+        let now_s = crate::crl_cache::local_time_s();
+        if certificates.iter().all(|it| (it.valid.0..=it.valid.1).contains(&now_s)) {
+            diagnostics.retain(|it| it.code != Code::Expired);
         }
+        if diagnostics.iter().any(Diagnostic::is_error) {
+            return Err(UserError { tries: Vec::new(), ..rejection_error(&diagnostics) });
+        }
+        Ok(renewed)
     }
 }
 
@@ -115,6 +123,7 @@ mod tests {
     use ipsec::policy::Dialect;
 
     use super::*;
+    use crate::gateway_toml::tests::certificates::ca::{Ca, Key};
     use crate::gateway_toml::tests::certificates::with_all_files;
 
     /// Returns a source with a connection for each name, certificate file and key file.
@@ -147,6 +156,20 @@ mod tests {
             let kept = source.keep_renewed(&Vec::from_iter(history.into_iter().cloned()));
             assert_eq!((&source, kept.len()), (expected, usize::from(applied != expected)), "{what}");
         }
+    }
+
+    #[test]
+    fn only_the_new_certificate_must_be_valid() {
+        let expired = Ca::root("corp").issue_with("gateway", &["gw.example.org"], Key::P256, |params| {
+            params.not_before = rcgen::date_time_ymd(2020, 1, 1);
+            params.not_after = rcgen::date_time_ymd(2021, 1, 1);
+        });
+        let [chain, key] = [expired.certificate, expired.key].map(|it| Secret::from(it.into_bytes()));
+        let mut old = stored(&[["a", "gw.pem", "gw.key"], ["b", "old.pem", "old.key"]], "");
+        old.files.extend([("old.pem".to_owned(), chain.clone()), ("old.key".to_owned(), key.clone())]);
+        let new = with_all_files("").files;
+        assert!(old.with_certificate(&new["gw.pem"], &new["gw.key"], Some("a")).is_ok());
+        assert!(old.with_certificate(&chain, &key, Some("a")).unwrap_err().to_string().contains("errors"));
     }
 
     #[test]

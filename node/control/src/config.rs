@@ -49,12 +49,9 @@ pub trait ConfigStore: Backend {
         compiled: Option<Gateway>,
         comment: Option<String>,
         if_revision: Option<u64>,
-    ) -> impl Future<Output = ControlResult<api::ConfigRevision>> + Send;
+    ) -> impl Future<Output = ControlResult<Enforced>> + Send;
     /// Returns when all live nodes enforce a committed revision, with the errors of `config_apply`.
-    fn config_confirm(
-        &self,
-        revision: u64,
-    ) -> impl Future<Output = ControlResult<api::ConfigRevision>> + Send;
+    fn config_confirm(&self, revision: u64) -> impl Future<Output = ControlResult<Enforced>> + Send;
     /// Returns who would gain or lose access under a policy.
     fn access_changes(
         &self,
@@ -71,6 +68,14 @@ pub trait ConfigStore: Backend {
 pub struct ConfigSource {
     pub about: api::ConfigRevision,
     pub source: GatewaySource,
+}
+
+/// A revision that all live nodes enforce.
+#[derive(Clone, Debug)]
+pub struct Enforced {
+    pub about: api::ConfigRevision,
+    /// The names of the other gateways.
+    pub silent: Vec<String>,
 }
 
 /// Builds the error for a change that was made for another revision than the current one.
@@ -261,7 +266,7 @@ impl Change {
     }
 
     /// Runs `commit` with the new policy if every live node can enforce the change.
-    async fn commit<B: ConfigStore, F: Future<Output = ControlResult<api::ConfigRevision>>>(
+    async fn commit<B: ConfigStore, F: Future<Output = ControlResult<Enforced>>>(
         self,
         backend: &B,
         commit: impl FnOnce(Option<Gateway>) -> F,
@@ -292,7 +297,10 @@ impl Change {
             return Err(UserError::usage("the configuration cannot be enforced; nothing was changed")
                 .why(conflicts.join("\n")));
         }
-        let revision = commit(Arc::into_inner(gateway)).await?;
+        let Enforced { about: revision, silent } = commit(Arc::into_inner(gateway)).await?;
+        notices.extend(
+            silent.iter().map(|name| format!("{name} has not confirmed it; it follows once it is back")),
+        );
         let changed = revision.revision != previous;
         Ok(api::ConfigApplied { revision, changed, previous, notices, changes, impact: Some(impact) })
     }

@@ -54,12 +54,7 @@ impl ApiCertificates {
                 *self.loaded.lock().await = Some(config);
                 observe.clear(HealthCode::ApiCertificate);
             }
-            Err(UserError { what, why, .. }) => {
-                observe.raise(
-                    HealthCode::ApiCertificate,
-                    format!("{what}: {}", why.as_deref().unwrap_or("see node.toml")),
-                );
-            }
+            Err(error) => observe.raise(HealthCode::ApiCertificate, describe(error)),
         }
     }
 
@@ -104,6 +99,17 @@ impl ApiCertificates {
 /// Returns `api_cert` and `api_key`, if they are configured.
 pub fn files(node: &NodeConfig) -> Option<&[PathBuf; 2]> {
     node.api.as_ref()?.files.as_ref()
+}
+
+/// Returns why `api_cert` and `api_key` are unusable, for `check` and `doctor`.
+pub fn problem(node: &NodeConfig) -> Option<String> {
+    let files = files(node)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().build().ok()?;
+    runtime.block_on(read_config(files)).err().map(describe)
+}
+
+fn describe(UserError { what, why, .. }: UserError) -> String {
+    format!("{what}: {}", why.as_deref().unwrap_or("see node.toml"))
 }
 
 pub fn no_state() -> UserError {

@@ -50,3 +50,5 @@ mod tasks;
 mod test_support;
 
 pub use crate::failover::checks;
+
+pub use api_certificate::problem as api_certificate_problem;

@@ -293,7 +293,11 @@ struct Processes<'a> {
 
 impl DemoEnv {
     fn new() -> Result<DemoEnv, UserError> {
-        let dir = std::env::temp_dir().join(format!("pontoon-demo-{}", std::process::id()));
+        // The sandbox hides /run.
+        let parent = std::env::temp_dir();
+        let is_hidden = parent.canonicalize().is_ok_and(|it| it.starts_with("/run"));
+        let dir = if is_hidden { Path::new("/tmp") } else { &parent }
+            .join(format!("pontoon-demo-{}", std::process::id()));
         gateway::create_dir(&dir)?;
         Ok(DemoEnv { gateway: None, client: None, server: None, dir: DemoDir(dir) })
     }

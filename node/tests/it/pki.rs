@@ -119,8 +119,10 @@ fn files_are_private_and_replaced_only_by_a_renewal() {
     }
     assert_eq!(keys(), before);
 
-    place.pki("renew alice", 0);
+    fs::write(place.0.path().join("chosen"), "another passphrase\n").unwrap();
+    place.pki("renew alice --passphrase-file chosen", 0);
     assert_ne!(keys().1, before.1);
+    assert!(!place.0.path().join("pki/alice.pass").exists(), "it would not open the new PKCS #12 file");
     let states = || -> Vec<String> {
         let listed: serde_json::Value = serde_json::from_str(&place.pki("list -o json", 0)).unwrap();
         let all = listed["certificates"].as_array().unwrap();

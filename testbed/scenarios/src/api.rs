@@ -214,6 +214,8 @@ fn replace_certificates(cluster: &mut Cluster, edge: Edge) -> Result {
     std::fs::write(cluster.path("tls/api.key"), other.key)?;
     cluster.node(edge).wait_health("api-certificate", Some("not a certificate and its key"), TIMEOUT)?;
     remote(cluster, edge, "viewer", "status", 0).context("the previous certificate")?;
+    let node_toml = cluster.path(&format!("{edge}/node.toml")).display().to_string();
+    expect_text(&cluster.node(edge).cli_ok(&["check", &node_toml])?, &["not a certificate and its key"])?;
     cluster.kill(edge)?;
     cluster.restart_and_wait(edge)?;
     cluster.node(edge).wait_raised("api-certificate", "warning").map(drop)

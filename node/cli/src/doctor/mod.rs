@@ -208,6 +208,8 @@ fn configuration(given: Option<&Path>, checks: &mut Vec<Check>) -> Result<Option
         Some(_) => ok("config", format!("{name}: {}", report.summary())),
         None => fail("config", format!("{name}: {}", report.summary()), format!("pontoon check {name}")),
     });
+    let problem = config.as_ref().and_then(node_daemon::api_certificate_problem);
+    checks.extend(problem.map(|text| warn("config", text, "correct the files in api_cert and api_key")));
     Ok(config)
 }
 

@@ -19,6 +19,7 @@ pub struct Outputs {
     dir: PathBuf,
     name: String,
     is_user: bool,
+    is_renewal: bool,
     /// `None`: a random one is written.
     passphrase: Option<Secret>,
 }
@@ -37,7 +38,8 @@ impl Outputs {
             return Err(UserError::usage("--passphrase-file applies only to a user's certificate"));
         }
         let passphrase = passphrase_file.map(read_passphrase).transpose()?;
-        let outputs = Outputs { dir: dir.to_owned(), name: request.name.clone(), is_user, passphrase };
+        let outputs =
+            Outputs { dir: dir.to_owned(), name: request.name.clone(), is_user, is_renewal, passphrase };
         let extensions = match (is_user, passphrase_file) {
             (false, _) => &["pem", "key"][..],
             (true, Some(_)) => &["pem", "key", "p12"][..],
@@ -76,7 +78,15 @@ impl Outputs {
             let path = self.path(extension);
             files::write(&path, content.as_bytes(), mode).map(|()| path.display().to_string())
         };
-        all.into_iter().map(write).collect()
+        let written = all.into_iter().map(write).collect::<Result<_, _>>()?;
+        // The passphrase of the replaced PKCS #12 file would not open the new one.
+        let old = self.path("pass");
+        if let Some(new) = self.passphrase.as_ref().filter(|_| self.is_renewal)
+            && read_passphrase(&old).is_ok_and(|it| it != *new)
+        {
+            std::fs::remove_file(&old).map_err(|error| files::write_error(&old, &error))?;
+        }
+        Ok(written)
     }
 
     fn path(&self, extension: &str) -> PathBuf {

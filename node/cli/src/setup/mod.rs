@@ -238,11 +238,7 @@ fn write(plan: &Plan, dir: &Path, force: bool) -> Result<(NodeConfig, Vec<File>)
     for entry @ (path, text) in &texts {
         let action = action(entry);
         if action == Action::Replaced {
-            let mut old = path.with_added_extension("old");
-            while files::exists(&old) {
-                old.add_extension("old");
-            }
-            std::fs::rename(path, &old).map_err(|error| files::write_error(&old, &error))?;
+            keep_as_old(path)?;
         }
         if action != Action::Kept {
             files::write(path, text.as_bytes(), files::PUBLIC)?;
@@ -252,14 +248,31 @@ fn write(plan: &Plan, dir: &Path, force: bool) -> Result<(NodeConfig, Vec<File>)
     Ok((config, written))
 }
 
+/// Renames a file to the first free name of FILE.old, FILE.old.old and so on.
+fn keep_as_old(path: &Path) -> Result<(), UserError> {
+    let mut old = path.with_added_extension("old");
+    while files::exists(&old) {
+        old.add_extension("old");
+    }
+    std::fs::rename(path, &old).map_err(|error| files::write_error(&old, &error))
+}
+
 /// Creates the CA and the gateway's certificate in `dir`, unless they exist.
 fn certificates(plan: &Plan, access: &Access, dir: &Path) -> Result<[File; 2], UserError> {
+    use node_pki::directory::{CERTIFICATE, KEY, RECORDS};
+    // An interrupted run can leave a file without those that are written after it.
+    let [own_pem, own_key] = ["pem", "key"].map(|extension| format!("{}.{extension}", access.public_name));
+    for (first, later) in [(KEY, &[CERTIFICATE, RECORDS][..]), (&own_pem, &[own_key.as_str()])] {
+        if files::exists(&dir.join(first)) && !later.iter().any(|name| files::exists(&dir.join(name))) {
+            keep_as_old(&dir.join(first))?;
+        }
+    }
     let file = |name: &str| {
         let path = dir.join(name);
         let action = if files::exists(&path) { Action::Kept } else { Action::Created };
         File { path: path.display().to_string(), action }
     };
-    let (ca, own) = (file(node_pki::directory::CERTIFICATE), file(&format!("{}.pem", access.public_name)));
+    let (ca, own) = (file(CERTIFICATE), file(&own_pem));
     let mut directory = match Directory::has_ca(dir) {
         true => Directory::open(dir)?,
         false => Directory::create(dir, &default_ca_name(), CA_DAYS, now_s())?,

@@ -21,6 +21,8 @@ pub struct Typed(pub Option<(IpAddr, Option<u8>)>);
 pub struct Plan {
     pub name: String,
     pub advertise: SocketAddr,
+    /// Whether `advertise` is the address that a gateway has without `--advertise`.
+    pub is_default_advertise: bool,
     pub second_path: Option<SocketAddr>,
     pub timing: Option<String>,
     /// The value of `outside.public`.
@@ -82,6 +84,7 @@ pub fn plan(args: &SetupArgs, host: &Host, ask: &mut Questions<'_>) -> Result<Pl
         return Ok(Plan {
             name,
             advertise,
+            is_default_advertise: false,
             second_path: None,
             timing: args.timing.clone(),
             public: args.public,
@@ -99,6 +102,7 @@ pub fn plan(args: &SetupArgs, host: &Host, ask: &mut Questions<'_>) -> Result<Pl
     Ok(Plan {
         name,
         advertise: args.advertise.unwrap_or(own_address(inside)),
+        is_default_advertise: args.advertise.is_none_or(|it| it == own_address(inside)),
         second_path: args.advertise.and_then(|it| host.second_path(it, &sides[0].device, &sides[1].device)),
         timing: args.timing.clone(),
         public: args.public,

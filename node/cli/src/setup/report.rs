@@ -197,6 +197,7 @@ impl Report {
         {
             flags += &format!(" --steering {}", variant_name(&outside.mode));
         }
+        flags.extend((!plan.is_default_advertise).then_some(" --advertise ITS_CLUSTER_ADDRESS"));
         flags.extend(plan.timing.iter().map(|profile| format!(" --timing {profile}")));
         flags.extend(plan.public.map(|_| " --public ITS_PUBLIC_ADDRESS"));
         flags.extend(self.firewall.configured.then_some(" --firewall"));

@@ -183,7 +183,11 @@ fn files_pass_check_and_are_replaced_only_by_force() {
         let written = write(&planned(&host(TWO), flags, None).unwrap(), dir.path(), force);
         written.map(|(_, files)| files.iter().map(|file| file.action).collect::<Vec<_>>())
     };
+    // What an interrupted run leaves.
+    fs::create_dir(path("pki")).unwrap();
+    fs::write(path("pki/ca.key"), "a key without a certificate").unwrap();
     assert_eq!(run(CLUSTER, false), Ok(vec![Action::Created; 4]));
+    assert!(path("pki/ca.key.old").exists());
     let (ca, gateway) =
         (fs::read(path("pki/ca.key")).unwrap(), fs::read_to_string(path("gateway.toml")).unwrap());
     let (active, commented) = gateway.split_at(gateway.find("# [connections.certificates]").unwrap());

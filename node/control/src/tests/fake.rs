@@ -146,7 +146,7 @@ impl ConfigStore for Fake {
         _: Option<ipsec::policy::Gateway>,
         comment: Option<String>,
         _if_revision: Option<u64>,
-    ) -> ControlResult<api::ConfigRevision> {
+    ) -> ControlResult<crate::config::Enforced> {
         let mut revisions = self.revisions.lock();
         let about = api::ConfigRevision {
             revision: revisions.len() as u64 + 1,
@@ -156,11 +156,11 @@ impl ConfigStore for Fake {
             rollback_of: revisions.iter().find(|old| old.source == source).map(|old| old.about.revision),
         };
         revisions.push(ConfigSource { about: about.clone(), source });
-        Ok(about)
+        Ok(crate::config::Enforced { about, silent: Vec::new() })
     }
 
-    async fn config_confirm(&self, revision: u64) -> ControlResult<api::ConfigRevision> {
-        Ok(self.config_source(Some(revision))?.about)
+    async fn config_confirm(&self, revision: u64) -> ControlResult<crate::config::Enforced> {
+        Ok(crate::config::Enforced { about: self.config_source(Some(revision))?.about, silent: Vec::new() })
     }
 
     async fn access_changes(

@@ -24,7 +24,8 @@ use node_config::GatewaySource;
 use node_config::active::conflicts;
 use node_config::active::conflicts::Conflict;
 use node_config::active::source_of;
-use node_control::config::{ConfigSource, ConfigStore, blocking, revision_conflict};
+use node_config::expiry::Expiry;
+use node_control::config::{ConfigSource, ConfigStore, Enforced, blocking, revision_conflict};
 use node_control::radius_restrictions::Support;
 use node_control::{ControlResult, Handle, call};
 use node_observe::Event;
@@ -40,6 +41,7 @@ use crate::cluster::stats;
 use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::commands::name_of;
 use crate::daemon::Daemon;
+use crate::revocation::health::format_time;
 
 /// Time allowed for live nodes to enforce a committed revision.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -103,7 +105,8 @@ impl ConfigStore for Daemon {
             let (impact, mut notices) = impact(&state, &old, &new, utc);
             notices.extend(paths.notices(&old, &new, now_s));
             let conflicts = new_conflicts(&state, &nodes, &old, &new).into_iter().chain(paths.conflict(&new));
-            ConfigPreview { impact, conflicts: conflicts.collect(), notices }
+            let conflicts = conflicts.chain(newly_expired(&old, &new, now_s)).collect();
+            ConfigPreview { impact, conflicts, notices }
         })
         .await
     }
@@ -114,7 +117,7 @@ impl ConfigStore for Daemon {
         compiled: Option<Gateway>,
         comment: Option<String>,
         if_revision: Option<u64>,
-    ) -> ControlResult<ConfigRevision> {
+    ) -> ControlResult<Enforced> {
         let _offer = compiled.map(|gateway| self.gateway.offer(source.clone(), gateway));
         let cluster = self.member()?;
         let current = cluster.state().configuration().map_or(0, |configuration| configuration.revision);
@@ -163,18 +166,18 @@ impl ConfigStore for Daemon {
             comment: about.comment.clone(),
             rollback_of: about.rollback_of,
         });
-        self.confirm(&cluster, revision, committed.index, timeout).await?;
-        Ok(about)
+        let silent = self.confirm(&cluster, revision, committed.index, timeout).await?;
+        Ok(Enforced { about, silent })
     }
 
-    async fn config_confirm(&self, revision: u64) -> ControlResult<ConfigRevision> {
+    async fn config_confirm(&self, revision: u64) -> ControlResult<Enforced> {
         let (cluster, stored) = (self.member()?, self.config_source(Some(revision))?);
         let index = cluster.state().applied();
-        self.confirm(&cluster, revision, index, enforce_timeout(&self.config.timing, stored.source.size()))
-            .await?;
+        let timeout = enforce_timeout(&self.config.timing, stored.source.size());
+        let silent = self.confirm(&cluster, revision, index, timeout).await?;
         // A node that does not respond copies the new CRLs from the others.
         self.fan_out(self.all_gateways(), method::REFRESH_REVOCATIONS, |_| ()).await;
-        Ok(stored.about)
+        Ok(Enforced { about: stored.about, silent })
     }
 
     async fn access_changes(&self, new: Arc<Gateway>) -> ControlResult<Vec<AccessChange>> {
@@ -196,14 +199,15 @@ impl ConfigStore for Daemon {
 }
 
 impl Daemon {
-    /// Waits until every live node enforces `revision`, which was committed at log index `index`.
+    /// Waits until every live node enforces `revision`, which was committed at log index `index`. Returns the names of
+    /// the other gateways.
     async fn confirm(
         &self,
         cluster: &Cluster,
         revision: u64,
         index: u64,
         timeout: Duration,
-    ) -> ControlResult<()> {
+    ) -> ControlResult<Vec<String>> {
         let state = cluster.state();
         let probe = StatsRequest::default();
         let awaited = || state.members().iter().map(|member| member.id).filter(|id| self.must_confirm(*id));
@@ -242,7 +246,9 @@ impl Daemon {
             ));
         }
         if problems.is_empty() {
-            return Ok(());
+            let gateways = state.members().gateways();
+            let silent = gateways.filter(|it| !confirmed.contains_key(&it.id) && !late.contains_key(&it.id));
+            return Ok(silent.map(|it| it.name.clone()).collect());
         }
         let error = UserError::new(
             exit,
@@ -339,6 +345,17 @@ fn new_conflicts(
     found.into_iter().map(|(text, names)| format!("on {}: {text}", names.join(", "))).collect()
 }
 
+/// Describes the gateway's expired certificates that `new` would bring back, as after a rollback. No client accepts them.
+fn newly_expired(old: &Gateway, new: &Gateway, now_s: i64) -> BTreeSet<String> {
+    let expired = |gateway: &Gateway| -> BTreeSet<String> {
+        let own = gateway.connections.iter().filter_map(|it| it.credential()).flat_map(|it| &it.chain);
+        let expiries =
+            own.filter(|it| it.valid.1 < now_s).filter_map(|it| Expiry::of(it, now_s, format_time));
+        expiries.map(|expiry| expiry.text).collect()
+    };
+    &expired(new) - &expired(old)
+}
+
 /// Returns the counts, and notices that name the peers whose connections end or that may lack a required PPK.
 fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (ConfigImpact, Vec<String>) {
     let mut interrupted: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
@@ -378,4 +395,26 @@ fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (Con
         format!("the tunnels of {peers} stay up but may lack the required PPK; pontoon terminate ends them")
     });
     (impact, notices.chain(ppk_notice).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ca::{Ca, Key};
+
+    #[test]
+    fn expired_certificate_is_a_conflict_unless_it_is_in_force() {
+        let own = Ca::root("corp").issue("gateway", &["gw.example.org"], Key::P256);
+        let toml = "version = 1\n[connections.a]\nremote.auth = 'psk'\nchildren.net.local_ts = '10.0.0.0/8'\n\
+                    local = { id = 'gw.example.org', auth = 'cert', cert = 'pem', key = 'key' }";
+        let files = [("pem", own.certificate), ("key", own.key)];
+        let files = files.map(|(name, text)| (name.to_owned(), text.into_bytes().into())).into();
+        let source = GatewaySource { toml: toml.to_owned(), files };
+        let (certified, _) = node_config::compile_committed(&source, 1).unwrap();
+        let until = certified.connections[0].credential().unwrap().certificate().valid.1;
+        let other = Gateway::default();
+        for (old, now_s, count) in [(&other, until, 0), (&other, until + 1, 1), (&certified, until + 1, 0)] {
+            assert_eq!(newly_expired(old, &certified, now_s).len(), count);
+        }
+    }
 }

@@ -46,7 +46,7 @@ impl Handle<call::ListCertificates> for Daemon {
 impl Handle<call::IssueCertificate> for Daemon {
     async fn handle(&self, call: call::IssueCertificate) -> ControlResult<IssueReply> {
         let call::IssueCertificate { request } = call;
-        let Issued { record, contents } = self.issue_certificate(request).await?;
+        let Issued { record, contents } = self.issue_certificate(request, |_| Ok(())).await?;
         Ok(IssueReply::Issued { record: record::to_json(&record), pem: HexSecret(contents.to_pem()) })
     }
 }
@@ -62,8 +62,12 @@ impl Handle<call::RecordCertificates> for Daemon {
 
 impl Daemon {
     /// Issues a certificate from the authority that has a `key`. Returns it only once its record is committed, so that every
-    /// certificate can be revoked. Fails with `NotFound` if there is none.
-    pub async fn issue_certificate(&self, request: CertificateRequest) -> ControlResult<Issued> {
+    /// certificate can be revoked. Fails with `NotFound` if there is none, and records nothing if `check` fails.
+    pub async fn issue_certificate(
+        &self,
+        request: CertificateRequest,
+        check: impl FnOnce(&Issued) -> ControlResult<()>,
+    ) -> ControlResult<Issued> {
         self.catch_up_with_configuration().await?;
         let ca = self.gateway.selected().issuing_ca.clone().ok_or_else(|| {
             UserError::not_found("the cluster has no CA to issue certificates from").hint(
@@ -83,6 +87,7 @@ impl Daemon {
         let issued = run_blocking(issue).await;
         let issued =
             issued.map_err(|error| UserError::failed("cannot issue the certificate").why(error))??;
+        check(&issued)?;
         self.record_certificates(std::slice::from_ref(&issued.record)).await?;
         Ok(issued)
     }

@@ -30,8 +30,11 @@ impl Handle<call::Profile> for Daemon {
         let selected = gateway.clone();
         let mut profile = blocking(move || derive(&request, &selected, &state)).await??;
         if profile.needs_certificate() {
-            let issued = self.issue_certificate(node_pki::request(&user, CertificateKind::User)).await?;
-            self.check_accepted(&gateway, profile.connection(), &issued.contents.certificates)?;
+            let connection = profile.connection();
+            let check =
+                |it: &node_pki::Issued| self.check_accepted(&gateway, connection, &it.contents.certificates);
+            let issued =
+                self.issue_certificate(node_pki::request(&user, CertificateKind::User), check).await?;
             profile.add_certificate(issued.contents)?;
         }
         let Written { mut settings, content, key, passphrase } = profile.write();

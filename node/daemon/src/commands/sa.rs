@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipsec::ike::SaCommand;
-use ipsec::record::{ChildPhase, IkeRecord, Phase};
+use ipsec::record::{ChildPhase, IkeRecord, Phase, Purpose};
 use ipsec::types::ChildSpi;
 use node_api::error::UserError;
 use node_api::{self as api, SaRef};
 use node_control::{ControlResult, Handle, call};
 use raft::Applied;
 use raft::state::{NodeId, State, Touched};
+use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::oneshot;
 
 use super::{POLL_INTERVAL, name_of, remote_owner};
@@ -52,8 +53,10 @@ impl Handle<call::Rekey> for Daemon {
         let cluster = self.member()?;
         let is_held_up =
             || self.serves(sa) && find_sa(&cluster.state(), sa).is_some_and(|it| it.0.outstanding.is_some());
+        let child = find_sa(&cluster.state(), sa).and_then(|(_, child)| child);
+        let has_begun = |before: &IkeRecord, now: &IkeRecord| has_rekey_begun(before, now, child);
         let dispatched = tokio::select! {
-            dispatched = self.send_and_await_commit(sa, rekey_command) => dispatched?,
+            dispatched = self.send_and_await_commit(sa, rekey_command, has_begun) => dispatched?,
             true = async { tokio::time::sleep(PEER_TIMEOUT).await; is_held_up() } => {
                 return Err(UserError::timed_out("the rekey has not started yet")
                     .why("the peer has not answered an earlier request; the rekey follows once it does")
@@ -75,11 +78,13 @@ impl Daemon {
             .is_some_and(|(record, _)| self.mailboxes.get(record.segment()).is_some())
     }
 
-    /// Sends a command to the SA's actor, if this node owns it, and waits for the next commit on that SA.
+    /// Sends a command to the SA's actor, if this node owns it, and waits for a commit that removes that SA, or
+    /// after which `is_done` holds for its earlier and its present record.
     pub(crate) async fn send_and_await_commit(
         &self,
         sa: SaRef,
         command: impl Fn(&IkeRecord, Option<ChildSpi>) -> SaCommand,
+        is_done: impl Fn(&IkeRecord, &IkeRecord) -> bool,
     ) -> ControlResult<Dispatched> {
         let cluster = self.member()?;
         let mut applied = cluster.applied();
@@ -88,12 +93,16 @@ impl Daemon {
             Dispatched::Remote(owner) => return Ok(Dispatched::Remote(owner)),
         };
         let index = loop {
-            match applied.recv().await {
+            let index = match applied.recv().await {
                 Ok(Applied::Command { index, touched }) if touched.contains(&Touched::Ike(record.spi)) => {
-                    break index;
+                    index
                 }
-                Ok(_) => {}
-                Err(_) => break cluster.state().applied(),
+                Ok(_) => continue,
+                Err(RecvError::Lagged(_)) => cluster.state().applied(),
+                Err(RecvError::Closed) => return Err(UserError::failed("the node is stopping")),
+            };
+            if cluster.state().record(record.spi).is_none_or(|now| is_done(&record, now)) {
+                break index;
             }
         };
         Ok(Dispatched::Local(sa_result(sa, &record, &cluster.state(), index)))
@@ -160,6 +169,21 @@ fn is_terminating(state: &State, sa: SaRef) -> bool {
         (_, Some(child)) => matches!(child.phase, ChildPhase::Closing { .. }),
         (Phase::Replaced { successor }, None) => is_terminating(state, SaRef::Ike(successor)),
         _ => false,
+    }
+}
+
+/// Returns whether the rekey of an IKE SA, or of its `child`, has been requested since the record `before`.
+fn has_rekey_begun(before: &IkeRecord, now: &IkeRecord, child: Option<ChildSpi>) -> bool {
+    let is_live = |child| now.child(child).is_some_and(|it| it.phase == ChildPhase::Live);
+    if now.phase != Phase::Established || !child.is_none_or(is_live) {
+        return true;
+    }
+    match now.outstanding.as_ref().map(|outstanding| &outstanding.purpose) {
+        Some(Purpose::RekeyIke(_)) => child.is_none(),
+        Some(Purpose::RekeyChild(rekey)) => child == Some(rekey.old_spi_in),
+        Some(purpose) => matches!(purpose, Purpose::FollowUp(_)),
+        // The peer may have refused it already.
+        None => before.outstanding.is_none() && now.next_request != before.next_request,
     }
 }
 

@@ -113,7 +113,7 @@ impl Daemon {
         }
         let command = |record: &IkeRecord, _| SaCommand::SetSessionEnd(record.spi, until, coa);
         let limited = async {
-            match self.send_and_await_commit(SaRef::Ike(spi), command).await? {
+            match self.send_and_await_commit(SaRef::Ike(spi), command, |_, _| true).await? {
                 Dispatched::Remote(owner) => Ok(Some(owner)),
                 Dispatched::Local(_) => {
                     // The commit just observed may have been another change to this IKE SA.

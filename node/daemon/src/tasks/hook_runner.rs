@@ -23,6 +23,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 const STOP: u8 = 0;
 
+/// The time for reading the rest of the stderr of a hook that has exited.
+const STDERR_GRACE: Duration = Duration::from_millis(100);
 /// A failure is reported with this many bytes from the end of the hook's stderr.
 const STDERR_MAX: usize = 400;
 
@@ -146,10 +148,16 @@ impl Hook {
     async fn execute(&mut self, stderr: &mut Vec<u8>) -> io::Result<std::process::ExitStatus> {
         let command = self.command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut group = ProcessGroup(command.process_group(0).spawn()?);
-        if let Some(pipe) = group.0.stderr.take() {
-            read_tail(pipe, stderr).await?;
+        let Some(mut pipe) = group.0.stderr.take() else { return group.0.wait().await };
+        let status = tokio::select! {
+            read = read_tail(&mut pipe, stderr) => return read.and(group.0.wait().await),
+            status = group.0.wait() => status,
+        };
+        // A process that the hook has left running keeps the pipe open, and must be able to write to it.
+        if timeout(STDERR_GRACE, read_tail(&mut pipe, stderr)).await.is_err() {
+            raft::task::spawn(async move { read_tail(pipe, &mut Vec::new()).await });
         }
-        group.0.wait().await
+        status
     }
 }
 
@@ -193,6 +201,13 @@ mod tests {
         assert_eq!(text, "outside.hook sh did not finish within 10ms");
         let mut missing = Hook { side: "inside", command: Command::new("/nonexistent") };
         assert!(missing.attempt(TIMEOUT).await.unwrap_err().contains("cannot run: No such file"));
+    }
+
+    #[tokio::test]
+    async fn hook_ends_although_its_child_keeps_stderr() {
+        // The child ends at its first write after this test has closed the pipe.
+        let mut hook = shell("while echo running >&2; do sleep 0.1; done &");
+        assert_eq!(hook.attempt(TIMEOUT).await, Ok(()));
     }
 
     #[tokio::test]

@@ -18,7 +18,7 @@ children.net.local_ts = ["10.10.0.0/28"]
 "#;
 
 fn two_administrators(env: &TestEnv) -> Result {
-    let fixture = ClusterFixture::without_tunnel(env, ClusterSpec::relaxed())?;
+    let mut fixture = ClusterFixture::without_tunnel(env, ClusterSpec::relaxed())?;
     let ClusterFixture { client, cluster } = &fixture;
     let [first, second, _] = edges(cluster)?;
     let expect = |script: &str, code: i32, parts: &[&str]| expect_script(cluster, first, script, code, parts);
@@ -89,7 +89,11 @@ fn two_administrators(env: &TestEnv) -> Result {
     expect("pontoon config apply ruled.toml", 0, &["revision 7 is"])?;
     let asked = "printf '\\n' | script -qec 'pontoon config apply plain.toml' /dev/null";
     expect(asked, DANGEROUS, &["gains access", "[y/N]", "nothing was changed"])?;
-    expect("pontoon config apply plain.toml", 0, &["revision 8 is", "widens the access of"]).map(drop)
+    expect("pontoon config apply plain.toml", 0, &["revision 8 is", "widens the access of"])?;
+
+    fixture.cluster.kill_and_settle(second)?;
+    let silent = format!("{second} has not confirmed it");
+    expect_script(&fixture.cluster, first, "pontoon config apply ruled.toml", 0, &[&silent]).map(drop)
 }
 
 /// Runs `script` in the `shell` of a node, and checks its exit code. Returns its output, which must contain `parts`.

@@ -145,6 +145,8 @@ struct HealthChecker {
     revision: u64,
     /// Each member's name, and whether it responded.
     nodes: BTreeMap<NodeId, (String, bool)>,
+    /// The members whose state differed at their last comparison.
+    differing: BTreeSet<NodeId>,
     is_change_planned: bool,
     lease: lease::LeaseHealth,
     unreadable_snapshots: load::Growth,
@@ -208,7 +210,9 @@ impl HealthChecker {
         cluster_health(observe, overview, joining);
         self.lease.check(observe, overview, &context.monitor, context.worker.holds_lease());
         if digest {
-            let differing = differing(overview);
+            self.differing.retain(|node| overview.name(*node).is_some());
+            compare_digests(overview, &mut self.differing);
+            let differing = Vec::from_iter(self.differing.iter().filter_map(|node| overview.name(*node)));
             observe.metrics().state_digest_mismatch.set(differing.len() as i64);
             observe.check(HealthCode::DigestMismatch, !differing.is_empty(), || {
                 format!(
@@ -339,15 +343,17 @@ fn digest_entries(state: &State) -> usize {
     if RunningDigest::is_incremental(state) { 0 } else { state.sas().len() + state.users().len() }
 }
 
-/// Returns the nodes whose state differs from this node's at the same log index (I10).
-fn differing(overview: &Overview) -> Vec<String> {
-    let Some(local) = overview.stats.get(&overview.raft.node) else { return Vec::new() };
-    let differs = |stats: &NodeStats| {
-        let digests = stats.known_digest().zip(local.known_digest());
-        stats.applied == local.applied && digests.is_some_and(|(theirs, ours)| theirs != ours)
-    };
-    let differing = overview.stats.iter().filter(|(_, stats)| differs(stats));
-    differing.filter_map(|(&node, _)| overview.name(node)).collect()
+/// Updates the nodes whose state differs from this node's at the same log index (I10). A node at another index cannot
+/// be compared, and keeps its last result.
+fn compare_digests(overview: &Overview, differing: &mut BTreeSet<NodeId>) {
+    let Some(local) = overview.stats.get(&overview.raft.node) else { return };
+    for (node, stats) in overview.stats.iter().filter(|(_, stats)| stats.applied == local.applied) {
+        match stats.known_digest().zip(local.known_digest()) {
+            Some((theirs, ours)) if theirs == ours => _ = differing.remove(node),
+            Some(_) => _ = differing.insert(*node),
+            None => {}
+        }
+    }
 }
 
 fn node_health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
