@@ -236,7 +236,7 @@ pub const UNRESPONSIVE_WAIT_MS: u64 = 2_000;
 
 /// The liveness check of an IKE SA that a login may have made obsolete.
 pub mod short_check {
-    /// The IKE SAs that one login has checked, unless the configuration bounds their number.
+    /// The IKE SAs that one login has checked, unless its connection permits a site more.
     pub const PER_LOGIN: usize = 16;
     /// A peer that is heard within this time is not checked, which also limits the rate of its checks.
     pub const WAIT_MS: u64 = 500;

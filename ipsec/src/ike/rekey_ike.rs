@@ -35,7 +35,9 @@ impl Endpoint {
         ctx: &mut Context<'_>,
     ) -> RequestOutcome {
         // A login that escaped to a new IKE SA before it is counted would not be limited by `max_tunnels`.
-        let Some(sa) = self.sas.get(&record.spi).filter(|sa| matches!(sa.count, Count::Done)) else {
+        let Some(sa) =
+            self.sas.get(&record.spi).filter(|sa| matches!(sa.count, Count::Done | Count::Childless))
+        else {
             return RequestOutcome::refuse_with(NotifyType::TEMPORARY_FAILURE);
         };
         let has_collided = record.colliding_ike_sa().is_some_and(|theirs| ctx.view.record(theirs).is_some());

@@ -120,8 +120,12 @@ impl Sa {
         if let Some(ShortCheck::Waiting(until)) = self.timers.short_check {
             self.next = self.next.min(until);
         }
-        if matches!(self.count, Count::Due(_)) && !record.children.is_empty() {
-            self.count = Count::Due(ctx.now);
+        match self.count {
+            Count::Done if record.children.is_empty() => self.count = Count::Childless,
+            Count::Due(_) | Count::Childless if !record.children.is_empty() => {
+                self.count = Count::of_new(record, true, ctx);
+            }
+            _ => {}
         }
         self.next = self.next.min(self.count.due_at());
         if !self.waiting.is_empty() {

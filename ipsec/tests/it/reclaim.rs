@@ -139,3 +139,29 @@ fn without_a_pool_a_silent_tunnel_at_another_address_ends_only_if_the_identity_i
         );
     }
 }
+
+#[test]
+fn rebooted_site_loses_all_its_silent_ike_sas() {
+    const PAIRS: u16 = 40;
+    for is_taken_over in [false, true] {
+        let network = |number: u16| selectors(&[&format!("10.10.0.{number}/32")]);
+        let mut gateway = policy();
+        let site = &mut gateway.connections[0];
+        (site.unique, site.dpd_ms) = (Unique::Keep, 0);
+        site.pools.clear();
+        site.children[0].local_ts = (0..PAIRS).flat_map(network).collect();
+        let mut lab = Lab::with(gateway);
+        let log_in = |lab: &mut Lab, number: u16, port: u16| {
+            lab.connect(Config { remote_ts: network(number), ..at_port("anna", port) })
+        };
+        (0..PAIRS).for_each(|number| drop(log_in(&mut lab, number, 5_000)));
+        lab.now += 120_000;
+        let mut rebooted = log_in(&mut lab, 0, 5_001);
+        if is_taken_over {
+            lab.take_over();
+        }
+        (0..16).for_each(|_| drop(lab.sleep(500)));
+        lab.pass(&mut rebooted, 0);
+        assert_eq!(lab.only().path.peer.port(), 5_001, "taken over: {is_taken_over}");
+    }
+}

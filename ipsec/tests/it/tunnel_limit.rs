@@ -134,6 +134,32 @@ fn childless_login_at_the_limit_closes_no_tunnel_without_a_child() {
 }
 
 #[test]
+fn overlapping_childless_logins_close_exactly_the_excess() {
+    for is_taken_over in [false, true] {
+        let mut lab = lab_with_max_tunnels(3);
+        lab.gateway.dialect = Dialect::LATEST;
+        (0..3).for_each(|_| drop(lab.connect(next_device(&lab))));
+        lab.now += 1_000;
+        let mut clients = [(); 3].map(|()| {
+            let mut config = next_device(&lab);
+            config.dialect.auth =
+                [PayloadType::IDi, PayloadType::AUTH, PayloadType::CP].map(PayloadSlot::Own).to_vec();
+            lab.attempt(config)
+        });
+        if is_taken_over {
+            lab.take_over();
+        }
+        for client in &mut clients {
+            lab.run(client, ClientCommand::CreateChild);
+            lab.sleep(0);
+        }
+        let mut expected = clients.each_ref().map(spi_of);
+        expected.sort();
+        assert_eq!(established(&lab), expected, "taken over: {is_taken_over}");
+    }
+}
+
+#[test]
 fn delayed_login_at_the_limit_closes_no_newer_tunnel() {
     let mut lab = lab_with_max_tunnels(1);
     let (_, delayed) = lab.complete_init(at_port("anna", 4_000));

@@ -12,12 +12,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::networks::{coexisting_max, is_succeeded_by};
+use super::networks::{has_same_networks, siblings_max};
 use super::{has_overtaken, is_on_same_path};
 use crate::ike::diagnosis::{Cause, Failure};
 use crate::ike::terminate::closing_steps;
 use crate::ike::{Action, Context, Endpoint};
-use crate::limits::login::{COMPARED_MAX, DUPLICATES_MAX, FIRST_CHILD_MS, RECOUNTED_MS};
+use crate::limits::login::{COMPARED_MAX, FIRST_CHILD_MS, RECOUNTED_MS};
 use crate::policy::Unique;
 use crate::record::{CloseReason, IkeRecord, Phase, Step};
 use crate::types::{Millis, Spi};
@@ -32,6 +32,8 @@ pub struct SilenceQuery {
 /// The progress of a new login in enforcing the limit.
 pub(in crate::ike) enum Count {
     Done,
+    /// Within the limit, and counted again when it gets a Child SA.
+    Childless,
     /// From this time. A login without a Child SA (RFC 6023) first gets the time to request one.
     Due(Millis),
     Asked,
@@ -62,7 +64,7 @@ impl Count {
     /// Returns the time for the next step.
     pub fn due_at(&self) -> Millis {
         match self {
-            Count::Done | Count::Asked => Millis(u64::MAX),
+            Count::Done | Count::Childless | Count::Asked => Millis(u64::MAX),
             Count::Due(at) => *at,
             Count::Known(_) => Millis(0),
         }
@@ -105,7 +107,11 @@ impl Endpoint {
         ctx: &Context<'_>,
     ) -> Option<Action> {
         let sa = self.sas.get_mut(&record.spi).filter(|sa| sa.count.due_at() <= ctx.now)?;
-        let (mut all, excess) = others_and_excess(record, ctx);
+        let (mut all, mut excess) = others_and_excess(record, ctx);
+        // A login that may still get its Child SA is counted then.
+        let is_new = |it: &IkeRecord| ctx.utc.since(it.established_at) < FIRST_CHILD_MS;
+        let pending = all.extract_if(.., |it| it.is_login() && it.children.is_empty() && is_new(it)).count();
+        excess = excess.saturating_sub(if record.children.is_empty() { 0 } else { pending });
         let known = match &sa.count {
             _ if excess == 0 => {
                 sa.count = Count::Done;
@@ -126,17 +132,12 @@ impl Endpoint {
         let silence_ms = |it: &IkeRecord| {
             known.and_then(|known| known.get(&it.spi).copied()).unwrap_or_else(|| assumed_ms(it))
         };
-        let includes = |new: &IkeRecord, old: &IkeRecord| {
-            new.children.iter().any(|it| is_succeeded_by(old, &it.local_ts, &it.remote_ts))
-        };
         let class = |it: &IkeRecord| match it.spi == record.spi {
             true if known.is_none() => Class::RefusedLogin,
             true => Class::Login,
             false if it.phase != Phase::Established || it.children.is_empty() => Class::NoTunnel,
             false if has_overtaken(it, record, ctx) => Class::Newer,
-            false if is_on_same_path(it, record) && includes(record, it) && includes(it, record) => {
-                Class::Predecessor
-            }
+            false if is_on_same_path(it, record) && has_same_networks(it, record) => Class::Predecessor,
             false => Class::Older,
         };
         all.push(record.clone());
@@ -151,10 +152,9 @@ impl Endpoint {
         }
         let others = all.iter().filter(|it| it.spi != record.spi);
         steps.extend(others.map(|it| Step::Supersede { spi: it.spi, silently: false }));
-        let reason =
-            Cause::TunnelLimit.because("replaced by a newer login, because the identity has too many");
-        let closed = all.iter().filter(|it| it.phase == Phase::Established);
-        let events = closed.map(|it| Failure::from(reason).of_sa(it).abandoned(it.path.peer)).collect();
+        let reason = Cause::TunnelLimit.because("a newer login has replaced it: the identity has too many");
+        all.retain(|it| it.phase == Phase::Established && class(it) != Class::Predecessor);
+        let events = all.iter().map(|it| Failure::from(reason).of_sa(it).abandoned(it.path.peer)).collect();
         sa.busy = true;
         Some(self.commit(record, steps, Vec::new(), events, ctx))
     }
@@ -164,7 +164,7 @@ impl Endpoint {
 pub(in crate::ike) fn logins_max(record: &IkeRecord, ctx: &Context<'_>) -> Option<usize> {
     let connection = ctx.gateway.connection(&record.connection)?;
     let configured = (connection.max_tunnels > 0).then_some(connection.max_tunnels);
-    let implied = (connection.unique == Unique::Replace).then(|| coexisting_max(connection) + DUPLICATES_MAX);
+    let implied = (connection.unique == Unique::Replace).then(|| siblings_max(connection));
     configured.into_iter().chain(implied).min().filter(|_| !connection.is_unverified(&record.peer_id))
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::networks::{can_coexist, coexisting_max, is_succeeded_by};
+use super::networks::{can_coexist, coexisting_max, is_succeeded_by, siblings_max};
 use super::{Facts, Verdict, has_overtaken, limit, verdict};
 use crate::ike::Context;
 use crate::ike::diagnosis::{Cause, Reason};
@@ -42,7 +42,8 @@ impl Older {
 
         // Thousands of devices can share an identity, so only a login that would close them all visits them all.
         let is_all = verdict(unique, Facts { initial_contact, ..Facts::default() }) == Verdict::Close;
-        let mut found = ctx.view.some_of_peer(new, None, if is_all { usize::MAX } else { COMPARED_MAX });
+        let compared = if is_all { usize::MAX } else { COMPARED_MAX.max(siblings_max(connection)) };
+        let mut found = ctx.view.some_of_peer(new, None, compared);
         found.extend(ctx.view.some_of_peer(new, Some(new.path.peer), PER_LOGIN));
         found.extend(wanted.iter().filter_map(|ip| ctx.view.holder(*ip)));
         found.retain(|old| {
@@ -117,15 +118,12 @@ impl Older {
         let ended = ended.filter(|(old, is_surplus)| *is_surplus || !old.inner_addresses.is_empty());
         let steps = closed.chain(ended).map(|(old, silently)| Step::Supersede { spi: old.spi, silently });
 
-        let mut checked: Vec<_> = self.with(Verdict::Check).cloned().collect();
+        let mut asked: Vec<_> = self.with(Verdict::Check).cloned().collect();
         let at = new.path.peer;
         // An unanswered request is the best sign of a silent peer that the records have.
-        checked.sort_by_key(|old| {
-            (old.path.peer.ip() != at.ip(), old.path.peer != at, old.outstanding.is_none())
-        });
-        // With `replace`, the configuration bounds them.
-        checked.truncate(if self.unique == Unique::Replace { usize::MAX } else { PER_LOGIN });
-        Ok((steps.collect(), checked))
+        asked.sort_by_key(|it| (it.path.peer.ip() != at.ip(), it.path.peer != at, it.outstanding.is_none()));
+        asked.truncate(PER_LOGIN.max(siblings_max(connection)));
+        Ok((steps.collect(), asked))
     }
 
     fn with(&self, wanted: Verdict) -> impl Iterator<Item = &Arc<IkeRecord>> {

@@ -55,15 +55,21 @@ pub(super) fn is_succeeded_by(old: &IkeRecord, local: &[Selector], remote: &[Sel
     old.children.is_empty() || old.children.iter().any(is_included)
 }
 
+pub(super) fn has_same_networks(one: &IkeRecord, other: &IkeRecord) -> bool {
+    let succeeds = |old, new: &ChildRecord| is_succeeded_by(old, &new.local_ts, &new.remote_ts);
+    [(one, other), (other, one)].iter().all(|(old, new)| new.children.iter().any(|it| succeeds(old, it)))
+}
+
 /// Returns how many IKE SAs of one peer can coexist on `connection`.
 pub(super) fn coexisting_max(connection: &Connection) -> usize {
-    if !connection.pools.is_empty() {
-        return 1;
-    }
-    let pairs = connection.children.iter().map(|child| {
-        let local = child.local_ts.len() + child.dynamic.local.len();
-        let remote = child.remote_ts.len() + child.dynamic.remote.len();
-        local.max(1) * remote.max(1)
+    let count = |listed: usize, dynamic: usize| (listed + dynamic).max(1);
+    let pairs = connection.children.iter().map(|it| {
+        count(it.local_ts.len(), it.dynamic.local.len()) * count(it.remote_ts.len(), it.dynamic.remote.len())
     });
-    pairs.sum::<usize>().max(1)
+    if connection.pools.is_empty() { pairs.sum::<usize>().max(1) } else { 1 }
+}
+
+/// Like `coexisting_max`, with the duplicates that a peer may have for a while.
+pub(super) fn siblings_max(connection: &Connection) -> usize {
+    coexisting_max(connection) + crate::limits::login::DUPLICATES_MAX
 }

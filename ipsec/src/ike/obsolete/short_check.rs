@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Facts, has_overtaken, is_recent};
+use super::{Facts, has_overtaken, is_recent, networks::siblings_max};
 use crate::ike::{Context, Endpoint, SaCommand};
 use crate::limits::RETRANSMIT_FIRST_MS;
 use crate::limits::short_check::{PER_LOGIN, WAIT_MS};
@@ -31,7 +31,7 @@ impl Endpoint {
         for old in records {
             let site = ctx.gateway.connection(&old.connection).filter(|it| it.pools.is_empty());
             let Some(site) = site.filter(|_| ctx.view.logins(old) > 1) else { continue };
-            let mut logins = ctx.view.some_of_peer(old, None, PER_LOGIN);
+            let mut logins = ctx.view.some_of_peer(old, None, PER_LOGIN.max(siblings_max(site) + 1));
             logins.retain(|new| has_overtaken(new, old, ctx) && is_recent(new, ctx));
             if logins.iter().any(|new| Facts::between(old, new, site, ctx).is_sibling) {
                 self.begin_short_check(old.spi, ctx.now);
