@@ -35,7 +35,7 @@ groups:
           or pontoon_health{code=~"path-down|unreachable|check-failed|node-cut-off|node-faulty|link-faulty"} == 1
           or pontoon_health{code=~"queue-drops|half-open-flood|actor-restarted|capability-missing|clocks-differ"} == 1
           or pontoon_health{code=~"certificate-expiring|ca-expired|ca-expiring|pool-full|pool-nearly-full"} == 1
-          or pontoon_health{code=~"api-certificate|radius-rejections|radius-unenforced|radius-names-trusted"} == 1
+          or pontoon_health{code=~"api-certificate|forwarding-lossy|radius-rejections|radius-unenforced|radius-names-trusted"} == 1
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "pontoon on {{ $labels.instance }}: {{ $labels.code }}" }

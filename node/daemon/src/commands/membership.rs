@@ -292,7 +292,7 @@ impl Daemon {
         if raft.leader.is_none() && raft.last_log.is_none() {
             let address = self.config.advertise.first();
             return Some(format!(
-                "the leader does not connect to TCP port {} of {}",
+                "the leader has not connected to TCP port {} of {}",
                 address.port(),
                 address.ip()
             ));

@@ -12,8 +12,9 @@ use std::time::Duration;
 use ipsec::types::Millis;
 use raft::state::{Draining, Member, Members, NodeId, State, Suffrage};
 use raft::{Cluster, Role};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::stats::{self, NodeStats, StatsRequest};
 use crate::failover::liveness::Liveness;
@@ -27,6 +28,9 @@ mod tests;
 
 /// Interval at which a witness checks whether it leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The most requests for the checks of a gateway that wait at a witness.
+const RELAYED_MAX: usize = 8;
 
 /// Returns the longest time by which an acknowledgement of a witness counts as later than its probe.
 pub fn allowance_ms(lease_ms: u64) -> u64 {
@@ -47,9 +51,29 @@ pub fn lease_start(members: &Members, ends: [NodeId; 2], round_trip: Range<Milli
     if has_witness { answered.min(sent.after(allowance_ms(lease_ms))) } else { sent }
 }
 
-/// Starts the task of a witness.
+/// Starts the tasks of a witness.
 pub fn start(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor, stop: &watch::Receiver<bool>) {
+    actor::spawn_critical("relay-checks", stop.clone(), relay_checks(rpc.clone()));
     actor::spawn_critical("yield-leadership", stop.clone(), yield_leadership(cluster, rpc, monitor));
+}
+
+/// Gets the results of a gateway's network checks for another one, whose link to it has failed. Never returns.
+async fn relay_checks(rpc: Rpc) {
+    // The handler must not own `rpc`, which owns the handler.
+    let (sender, mut requests) = mpsc::channel(RELAYED_MAX);
+    rpc.register(method::CHECKS_OF, move |_, node: u64| {
+        let (reply, report) = oneshot::channel();
+        // A request that is dropped gets an empty report.
+        let _ = sender.try_send((NodeId(node), reply));
+        async move { report.await.unwrap_or_default() }
+    });
+    while let Some((node, reply)) = requests.recv().await {
+        if !reply.is_closed() {
+            let report = rpc.call(node, method::CHECKS, &(), stats::RPC_TIMEOUT).await;
+            let _ = reply.send(report.unwrap_or_default());
+        }
+    }
+    std::future::pending().await
 }
 
 /// Transfers leadership to a gateway whenever this witness leads and one is ready. Never returns.
@@ -74,8 +98,8 @@ async fn yield_leadership(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
     }
 }
 
-/// Returns the gateways that are alive, caught up and not about to stop, and not cut off unless all are. Returns none while a takeover is due, because
-/// an election would delay it.
+/// Returns the gateways that are alive, caught up, and neither cut off nor about to stop. Returns none while a takeover is
+/// due, because an election would delay it.
 fn successors(state: &State, voters: &[NodeId], liveness: &Liveness) -> BTreeSet<NodeId> {
     let gateways = || state.members().gateways();
     if gateways().any(|member| liveness.is_silent(member.id) && takeover::serves(state, member.id)) {
@@ -85,7 +109,7 @@ fn successors(state: &State, voters: &[NodeId], liveness: &Liveness) -> BTreeSet
         voters.contains(&member.id)
             && member.suffrage == Suffrage::Voter
             && member.draining != Draining::UntilStart
-            && (!member.cut_off || gateways().all(|other| other.cut_off || liveness.is_silent(other.id)))
+            && !member.cut_off
             && liveness.is_available(state, member.id, LAG_ENTRIES_MAX)
     };
     gateways().filter(is_suitable).map(|member| member.id).collect()

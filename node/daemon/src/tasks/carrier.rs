@@ -21,6 +21,9 @@ use crate::cluster::member_watch::MemberWatch;
 
 /// Time for which the node must be free of faults before it takes segments again.
 const HOLD_DOWN: Duration = Duration::from_secs(1);
+/// It doubles, up to `HOLD_DOWN_MAX`, for a fault within `RELAPSE` after its end.
+const HOLD_DOWN_MAX: Duration = Duration::from_secs(8);
+const RELAPSE: Duration = Duration::from_secs(5);
 
 /// Interval at which the replicated flag is compared with the local state.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -66,15 +69,21 @@ pub async fn replicate_cut_off(cluster: &Cluster, cut_off: bool) -> bool {
 struct Debounce {
     cut_off: bool,
     recovered_at: Option<Instant>,
+    hold_down: Duration,
 }
 
 impl Debounce {
     fn update(&mut self, impaired: bool, now: Instant) -> bool {
         if impaired {
-            *self = Debounce { cut_off: true, recovered_at: None };
+            if !self.cut_off {
+                let is_relapse = self.recovered_at.is_some_and(|at| now < at + self.hold_down + RELAPSE);
+                self.hold_down = if is_relapse { HOLD_DOWN_MAX.min(2 * self.hold_down) } else { HOLD_DOWN };
+            }
+            self.cut_off = true;
+            self.recovered_at = None;
         } else if self.cut_off {
             let since = *self.recovered_at.get_or_insert(now);
-            self.cut_off = now.duration_since(since) < HOLD_DOWN;
+            self.cut_off = now.duration_since(since) < self.hold_down;
         }
         self.cut_off
     }
@@ -97,6 +106,12 @@ mod tests {
             (30 + steady, false, true),
             (30 + 2 * steady, false, false),
             (31 + 2 * steady, true, true),
+            (3 * steady, false, true),
+            (5 * steady - 1, false, true),
+            (5 * steady, false, false),
+            (20 * steady, true, true),
+            (21 * steady, false, true),
+            (22 * steady, false, false),
         ] {
             let now = start + Duration::from_millis(at);
             assert_eq!(debounce.update(impaired, now), cut_off, "after {at} ms");

@@ -102,6 +102,7 @@ fn spawn(
         cluster,
         control: Handle::current(),
         peers: Peers::default(),
+        probed_at: Instant::now(),
         synced_at: 0,
         routes: ChildRoutes::default(),
         exchanges: JoinSet::new(),
@@ -134,6 +135,8 @@ struct Forwarding {
     /// The runtime for RPC calls.
     control: Handle,
     peers: Peers,
+    /// When the probes of the last tick were sent.
+    probed_at: Instant,
     /// The log index at which the members and owners were last written.
     synced_at: u64,
     routes: ChildRoutes,
@@ -173,7 +176,8 @@ impl Forwarding {
                     }
                 },
                 Ok(len) = replies.receive(&mut frame) => {
-                    let is_new = Probe::parse_reply(&frame[..len]).is_some_and(|reply| self.peers.on_reply(reply));
+                    let delay = self.probed_at.elapsed();
+                    let is_new = Probe::parse_reply(&frame[..len]).is_some_and(|reply| self.peers.on_reply(reply, delay));
                     if is_new { self.sync_neighbours() } else { Ok(()) }
                 }
             };
@@ -257,9 +261,12 @@ impl Forwarding {
         } else if self.forwarder.is_installed() {
             self.start_exchanges();
         }
-        self.send(probes);
         self.report();
-        self.count()
+        self.count()?;
+        // Last, so that nothing delays the reading of the replies.
+        self.probed_at = Instant::now();
+        self.send(probes);
+        Ok(())
     }
 
     /// Responds only once the kernel knows the caller's addresses, so that its first probe is returned.
@@ -371,6 +378,12 @@ impl Forwarding {
             }
         }
         observe.check(HealthCode::Relaying, !problems.is_empty(), || problems.join("; "));
+        let mut lossy = Vec::new();
+        for (side, port) in self.forwarder.ports().iter() {
+            let members = self.peers.lossy(side).filter_map(|node| state.members().get(node));
+            lossy.extend(members.map(|it| format!("many frames to {} on {} are lost", it.name, port.name)));
+        }
+        observe.check(HealthCode::ForwardingLossy, !lossy.is_empty(), || lossy.join("; "));
     }
 }
 

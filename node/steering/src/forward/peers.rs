@@ -6,7 +6,8 @@
 //!                  └────────────────────────── four probes without a reply, a new address, or a restart ──┘
 //! ```
 //!
-//! A proven path that loses more than one probe in eight is not used either, so that the relay carries its packets.
+//! A proven path is lossy if it loses more than one probe in eight although no queue delays them. On the outside, the relay
+//! then carries its packets. On the inside, a stateful firewall would drop all relayed packets, so the path stays in use.
 //!
 //! A probe resembles the most demanding forwarded frame: it fills the MTU, and its source address is not the sender's.
 //! Only a running daemon's table returns it, and only to a MAC address whose frames that table never forwards. A node of
@@ -37,6 +38,9 @@ const BURST: u8 = 8;
 /// `LOSS_LIMIT` until its loss is back at 0.
 const LOST_WEIGHT: i32 = 7;
 const LOSS_LIMIT: i32 = 40;
+
+/// If all replies of a tick take longer, they have waited in a queue, and a loss is that of a saturated link.
+const PROMPT: Duration = Duration::from_millis(10);
 
 /// Ticks between two exchanges with a node that has an unproven side.
 const EXCHANGE_TICKS: u8 = 4;
@@ -101,6 +105,7 @@ struct Path {
     /// The probes of the last tick, and the replies since.
     sent: u8,
     returned: u8,
+    has_prompt_reply: bool,
     loss: i32,
     is_lossy: bool,
 }
@@ -164,12 +169,13 @@ impl Peers {
         paths.filter(|path| path.state != PathState::Proven).for_each(Path::reset);
     }
 
-    /// Records a returned probe. Returns true if it proves a path that was not proven.
-    pub fn on_reply(&mut self, reply: Probe) -> bool {
+    /// Records a probe that has returned `delay` after the last tick. Returns true if it proves a path that was not proven.
+    pub fn on_reply(&mut self, reply: Probe, delay: Duration) -> bool {
         let mut paths = self.0.values_mut().filter_map(|peer| peer.paths[reply.side].as_mut());
         paths.find(|path| path.probe == reply).is_some_and(|path| {
             path.probes_left = PROBES_MAX;
             path.returned = path.returned.saturating_add(1);
+            path.has_prompt_reply |= delay < PROMPT;
             std::mem::replace(&mut path.state, PathState::Proven) != PathState::Proven
         })
     }
@@ -209,6 +215,12 @@ impl Peers {
         self.in_state(side, PathState::Blocked).map(|(node, _)| node)
     }
 
+    /// Returns the nodes to which frames are forwarded on a side although many are lost.
+    pub fn lossy(&self, side: Ingress) -> impl Iterator<Item = NodeId> {
+        let is_lossy = move |node: &NodeId| self.0[node].paths[side].is_some_and(|path| path.is_lossy);
+        self.in_state(side, PathState::Proven).map(|(node, _)| node).filter(is_lossy)
+    }
+
     fn in_state(&self, side: Ingress, state: PathState) -> impl Iterator<Item = (NodeId, Mac)> {
         let paths = self.0.iter().filter_map(move |(node, peer)| Some((*node, peer.paths[side]?)));
         paths.filter(move |(_, path)| path.outcome() == state).map(|(node, path)| (node, path.probe.mac))
@@ -231,22 +243,26 @@ impl Path {
             state: PathState::Unproven,
             sent: 0,
             returned: 0,
+            has_prompt_reply: false,
             loss: 0,
             is_lossy: false,
         }
     }
 
-    /// Evaluates the replies to the last tick. A late reply makes up for its loss in the next.
+    /// Evaluates the replies to the last tick.
     fn count_loss(&mut self) {
-        let (sent, returned) = (i32::from(self.sent), i32::from(std::mem::take(&mut self.returned)));
-        // `PROBES_MAX` deals with silence, which may also be a pause of either node.
-        let lost = if returned == 0 { sent.min(1) } else { sent - returned };
-        self.loss = (self.loss + LOST_WEIGHT * lost - returned).clamp(0, 2 * LOSS_LIMIT);
+        let returned = i32::from(std::mem::take(&mut self.returned));
+        let is_prompt = std::mem::take(&mut self.has_prompt_reply);
+        let lost = if is_prompt { i32::from(self.sent) - returned } else { 0 };
+        // Silence only starts the bursts. `PROBES_MAX` deals with it, and it may be a pause of either node.
+        let least = i32::from(self.sent > 0 && returned == 0);
+        self.loss = (self.loss + LOST_WEIGHT * lost - returned).clamp(least, 2 * LOSS_LIMIT);
         self.is_lossy = self.loss >= LOSS_LIMIT || self.is_lossy && self.loss > 0;
     }
 
     fn outcome(&self) -> PathState {
-        if self.state == PathState::Proven && self.is_lossy { PathState::Blocked } else { self.state }
+        let is_left = self.is_lossy && self.probe.side == Ingress::Outside;
+        if self.state == PathState::Proven && is_left { PathState::Blocked } else { self.state }
     }
 
     /// Keeps only the address, which remains a member's.
@@ -283,8 +299,8 @@ mod tests {
         assert_eq!(exchanges(&mut peers), [NODE]);
         let probe = report(&mut peers, MAC);
         assert!(peers.proven(SIDE).is_empty(), "a reported address is not yet proven");
-        assert!(!peers.on_reply(Probe { nonce: !probe.nonce, ..probe }));
-        assert!(peers.on_reply(probe));
+        assert!(!peers.on_reply(Probe { nonce: !probe.nonce, ..probe }, Duration::ZERO));
+        assert!(peers.on_reply(probe, Duration::ZERO));
         assert_eq!(peers.proven(SIDE), BTreeMap::from([(NODE, MAC)]));
         (peers, probe)
     }
@@ -294,7 +310,7 @@ mod tests {
         let (mut peers, probe) = proven();
         for _ in 0..3 * PROBES_MAX {
             assert_eq!(peers.tick(), [probe]);
-            assert!(!peers.on_reply(probe) && exchanges(&mut peers).is_empty());
+            assert!(!peers.on_reply(probe, Duration::ZERO) && exchanges(&mut peers).is_empty());
         }
         (0..PROBES_MAX).for_each(|_| drop(peers.tick()));
         assert!(peers.proven(SIDE).is_empty() && peers.tick().is_empty());
@@ -316,7 +332,7 @@ mod tests {
                     for probe in peers.tick() {
                         count += 1;
                         if count % one_in != 0 {
-                            peers.on_reply(probe);
+                            peers.on_reply(probe, Duration::ZERO);
                         }
                     }
                 }
@@ -330,10 +346,29 @@ mod tests {
     }
 
     #[test]
+    fn saturated_or_inside_path_stays_in_use() {
+        for (side, delay, is_reported) in [(SIDE, PROMPT, false), (Ingress::Inside, Duration::ZERO, true)] {
+            let (mut peers, _) = proven();
+            peers.on_addresses(NODE, PerSide([Some(MAC); 2]));
+            let mut count = 0;
+            for _ in 0..20 {
+                for probe in peers.tick().into_iter().filter(|probe| probe.side == side) {
+                    count += 1;
+                    if count % 2 == 1 {
+                        peers.on_reply(probe, delay);
+                    }
+                }
+                assert_eq!(peers.proven(side).len(), 1);
+            }
+            assert_eq!(peers.lossy(side).count(), usize::from(is_reported));
+        }
+    }
+
+    #[test]
     fn restart_and_new_address_withdraw_the_proof() {
         let (mut peers, probe) = proven();
         peers.set_members(&BTreeMap::from([(NODE, Incarnation(3))]));
-        assert!(!peers.on_reply(probe) && peers.proven(SIDE).is_empty());
+        assert!(!peers.on_reply(probe, Duration::ZERO) && peers.proven(SIDE).is_empty());
         assert_eq!(peers.macs(), BTreeSet::from([MAC]), "its frames are still not forwarded");
         assert_eq!(exchanges(&mut peers), [NODE]);
         peers.on_no_answer(NODE);
@@ -341,7 +376,7 @@ mod tests {
 
         let (mut peers, probe) = proven();
         report(&mut peers, [2, 0, 0, 0, 0, 9]);
-        assert!(!peers.on_reply(probe) && peers.proven(SIDE).is_empty());
+        assert!(!peers.on_reply(probe, Duration::ZERO) && peers.proven(SIDE).is_empty());
         assert_eq!(peers.on_addresses(NodeId(7), PerSide([Some(MAC), None])), None, "not a member");
     }
 

@@ -11,7 +11,7 @@ use ipsec::types::Incarnation;
 use node_io::clock::{Clock, SystemClock};
 use node_observe::{HealthCode, Observe};
 use raft::Cluster;
-use raft::state::{Member, NodeId, State};
+use raft::state::{Draining, Member, NodeId, State};
 use tokio::sync::watch;
 
 use super::Network;
@@ -22,6 +22,7 @@ use super::side::Side;
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
 use crate::failover::hold_down::{HoldDown, Loss};
+use crate::failover::judgement::Symptoms;
 use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement::{self, LeaderView};
@@ -164,13 +165,16 @@ impl Checks {
             own.iter().filter_map(|result| describe(result, &state, &*self.network)).collect();
         let must_compare = !problems.is_empty() || self.is_held();
         let is_due = |node| !self.addresses.contains_key(node) && self.round.is_multiple_of(ADDRESS_ROUNDS);
-        let asked: Vec<&Member> =
-            others.iter().copied().filter(|it| must_compare || is_due(&it.id)).collect();
+        let distant = if must_compare { self.behind_witness(&state) } else { Vec::new() };
+        let direct = others.iter().filter(|it| distant.iter().all(|(node, _)| node.id != it.id));
+        let direct = direct.filter(|it| must_compare || is_due(&it.id)).map(|it| (*it, None));
+        let asked: Vec<_> = direct.chain(distant.iter().map(|(node, via)| (*node, Some(*via)))).collect();
         let mut results = self.gather(&asked).await;
         results.0.insert(me, own);
         let can_compare = self.ctx.cluster.is_started() && !self.ctx.monitor.is_isolated();
         if must_compare && can_compare {
-            self.decide(&results, &others);
+            let distant = distant.iter().map(|(node, _)| node.id).filter(|node| results.0.contains_key(node));
+            self.decide(&results, &others, distant.collect());
         } else if self.is_held() {
             self.fail();
         }
@@ -189,13 +193,35 @@ impl Checks {
         report.results
     }
 
-    async fn gather(&mut self, members: &[&Member]) -> Results {
-        let mut calls = Vec::new();
-        for member in members {
-            calls.push(self.ctx.rpc.call(member.id, method::CHECKS, &(), self.interval));
-        }
+    /// Returns the gateways that could serve but have no link to this node, each with a witness that may reach both. Returns
+    /// none while this node has a replacement in reach.
+    fn behind_witness<'s>(&self, state: &'s State) -> Vec<(&'s Member, NodeId)> {
+        let CheckContext { cluster, monitor, .. } = &self.ctx;
+        let peers = monitor.judgement().peers.clone();
+        let is_linked = |node: NodeId| {
+            monitor.state(node) == Some(PeerState::Alive)
+                && peers.get(&node).is_none_or(|it| !it.any(Symptoms::LINK))
+        };
+        let mut witnesses =
+            state.members().iter().filter(|it| it.witness && method::CHECKS_OF.is_known_to(it));
+        let witness = witnesses.find(|it| is_linked(it.id)).filter(|_| self.replacements().is_empty());
+        let others =
+            state.members().gateways().filter(|it| it.id != cluster.node() && it.draining == Draining::No);
+        others.filter(|it| !is_linked(it.id)).filter_map(|it| Some((it, witness?.id))).collect()
+    }
+
+    /// Asks each member for its results, directly or by way of a witness.
+    async fn gather(&mut self, members: &[(&Member, Option<NodeId>)]) -> Results {
+        let (rpc, timeout) = (&self.ctx.rpc, self.interval);
+        let calls = members.iter().map(|&(member, witness)| async move {
+            match witness {
+                Some(witness) => rpc.call(witness, method::CHECKS_OF, &member.id.0, timeout).await,
+                None => rpc.call(member.id, method::CHECKS, &(), timeout).await,
+            }
+        });
+        let calls: Vec<_> = calls.collect();
         let (reports, mut results) = (join_all(calls).await, Results::default());
-        for (member, report) in members.iter().zip(reports) {
+        for ((member, _), report) in members.iter().zip(reports) {
             let report = report.unwrap_or_default();
             let addresses = [0, 1].map(|side| report.addresses.get(side)?.parse().ok());
             if addresses != [None; 2] {
@@ -206,10 +232,11 @@ impl Checks {
         results
     }
 
-    /// Evacuates this node if it is worse than the others, another can serve, and no other is being evacuated.
-    fn decide(&mut self, results: &Results, others: &[&Member]) {
+    /// Evacuates this node if it is worse than the others, another can serve, and no other is being evacuated. The
+    /// `distant` gateways can serve once this node no longer leads.
+    fn decide(&mut self, results: &Results, others: &[&Member], distant: Vec<NodeId>) {
         let (state, me) = (self.ctx.cluster.state(), self.ctx.cluster.node());
-        let is_needed = self.replacements().iter().all(|node| results.is_worse(*node));
+        let is_needed = self.replacements().iter().chain(&distant).all(|node| results.is_worse(*node));
         self.waited = if results.is_worse(me) { self.waited + 1 } else { 0 };
         let goes_first = |other: &Member| match other.cut_off {
             true => serves(&state, other.id),

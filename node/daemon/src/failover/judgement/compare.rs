@@ -68,8 +68,15 @@ impl Evidence<'_> {
             })?;
             let reaches_best =
                 |node: &NodeId| Some(*node) != self.leader && !self.of(*node, best).any(standard);
-            let next =
-                [best].into_iter().chain(candidates.filter(reaches_best)).find(|node| is_in_reach(*node));
+            // A gateway that is out of reach may be repaired or starting, and can commit that only under a witness.
+            let is_stuck = self.is_leader_cut_off()
+                && self.capacity(best, standard) == 0
+                && !self.members.gateways().all(|it| is_in_reach(it.id));
+            let witnesses = candidates.clone().filter(|node| is_stuck && self.members.is_witness(*node));
+            let next = witnesses
+                .chain([best])
+                .chain(candidates.filter(reaches_best))
+                .find(|node| is_in_reach(*node));
             let others = self.members.iter().map(|member| member.id).filter(|node| *node != best);
             let mut accused: BTreeMap<NodeId, Symptoms> =
                 others.map(|node| (node, self.of(best, node).only(standard))).collect();
@@ -94,6 +101,10 @@ impl Evidence<'_> {
         }
     }
 
+    fn is_leader_cut_off(self) -> bool {
+        self.leader.and_then(|it| self.members.get(it)).is_some_and(|it| it.cut_off)
+    }
+
     fn can_lead(self, node: NodeId, for_majority: Symptoms) -> bool {
         let own = self.of(node, node);
         // A leader commits on its followers' disks, but another node would first have to flush its vote.
@@ -101,8 +112,8 @@ impl Evidence<'_> {
             own == own.only(Symptoms::DISK)
         } else {
             // A leader that is cut off must also consider a node that only the others hear.
-            let is_needed = self.leader.and_then(|it| self.members.get(it)).is_some_and(|it| it.cut_off);
-            let is_willing = self.reports.get(&node).map_or(is_needed, |report| report.may_lead);
+            let is_willing =
+                self.reports.get(&node).map_or(self.is_leader_cut_off(), |report| report.may_lead);
             is_willing && own == Symptoms::NONE && !self.passed_over.contains_key(&node)
         };
         let has_majority = |set: &BTreeSet<NodeId>| {

@@ -34,7 +34,7 @@ use crate::cluster::removal::is_removed;
 use crate::cluster::replication::ReplicationMonitor;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::settings::ClusterSettings;
-use crate::cluster::stats::{NodeStats, StatsRequest};
+use crate::cluster::stats::StatsRequest;
 use crate::cluster::time::ClusterClock;
 use crate::failover::judgement::Symptoms;
 use crate::failover::monitor::PeerMonitor;
