@@ -196,7 +196,18 @@ fn trap(env: &TestEnv) -> Result {
         node.json(&["initiate", BRANCH])?["initiated"] == false,
         "an established tunnel was initiated again"
     );
-    expect_exit(&node, &["initiate", "nowhere"], 5, "")
+    expect_exit(&node, &["initiate", "nowhere"], 5, "")?;
+
+    // It waits for a silent peer, but not once the connection is removed.
+    client.terminate(BRANCH)?;
+    drop(client);
+    let mut command = node.spawn_cli(&["initiate", BRANCH, "--timeout", "5m"])?;
+    std::thread::sleep(Duration::from_secs(1));
+    command.still_running()?;
+    node.apply("version = 1\n")?;
+    let status = command.wait_exit(Duration::from_secs(30))?;
+    ensure!(status.code() == Some(5), "initiate ended with {status}");
+    Ok(())
 }
 
 /// Returns settings with which strongSwan always initiates its own IKE SA, even if the peer has established one.
