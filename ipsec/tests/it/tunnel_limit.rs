@@ -136,16 +136,17 @@ fn childless_login_at_the_limit_closes_no_tunnel_without_a_child() {
 #[test]
 fn overlapping_childless_logins_close_exactly_the_excess() {
     for is_taken_over in [false, true] {
-        let mut lab = lab_with_max_tunnels(3);
-        lab.gateway.dialect = Dialect::LATEST;
+        let mut lab = lab_with_max_tunnels(0);
         (0..3).for_each(|_| drop(lab.connect(next_device(&lab))));
         lab.now += 1_000;
         let mut clients = [(); 3].map(|()| {
-            let mut config = next_device(&lab);
-            config.dialect.auth =
-                [PayloadType::IDi, PayloadType::AUTH, PayloadType::CP].map(PayloadSlot::Own).to_vec();
-            lab.attempt(config)
+            // The lab's client always requests a child in IKE_AUTH.
+            let mut client = lab.connect(next_device(&lab));
+            let child = client.children()[0].spi_in;
+            lab.run(&mut client, ClientCommand::DeleteChild(child));
+            client
         });
+        lab.gateway.connections[0].max_tunnels = 3;
         if is_taken_over {
             lab.take_over();
         }

@@ -405,7 +405,8 @@ mod tests {
     #[test]
     fn expired_certificate_is_a_conflict_unless_it_is_in_force() {
         let own = Ca::root("corp").issue("gateway", &["gw.example.org"], Key::P256);
-        let toml = "version = 1\n[connections.a]\nremote.auth = 'psk'\nchildren.net.local_ts = '10.0.0.0/8'\n\
+        let toml = "version = 1\n[connections.a]\nremote.auth = 'psk'\n\
+                    children.net = { local_ts = '10.0.0.0/8', remote_ts = '192.168.0.0/16' }\n\
                     local = { id = 'gw.example.org', auth = 'cert', cert = 'pem', key = 'key' }";
         let files = [("pem", own.certificate), ("key", own.key)];
         let files = files.map(|(name, text)| (name.to_owned(), text.into_bytes().into())).into();

@@ -173,6 +173,7 @@ fn leader_that_is_cut_off_hands_over_by_way_of_the_witness() {
         apply(&mut judges.state, incarnate(A, Incarnation(0), incarnation));
         apply(&mut judges.state, Command::SetCutOff { node: A, incarnation, cut_off: true });
         assert_eq!(judges.run(ROUNDS, link)[&A].next_leader, Some(C), "{link:?}");
+        let incarnation = Incarnation(2);
         apply(&mut judges.state, incarnate(B, Incarnation(0), incarnation));
         apply(&mut judges.state, Command::SetCutOff { node: B, incarnation, cut_off: true });
         assert_eq!(judges.run(ROUNDS, link)[&A].next_leader, Some(C), "B may be repaired: {link:?}");
