@@ -494,10 +494,11 @@ impl Endpoint {
     fn load_sa(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) {
         // The record can appear before `committed` reports its IKE_AUTH. That call must not end a later decision.
         let busy = self.half_open.get(record.spi).is_some_and(|half_open| half_open.busy);
-        let count = self.half_open.get(record.spi).map_or(Count::Done, |half_open| {
-            let has_requested_child = half_open.verified.as_ref().is_none_or(|it| it.payloads.sa().is_some());
-            Count::of_new(record, has_requested_child, ctx)
-        });
+        let has_requested_child = self
+            .half_open
+            .get(record.spi)
+            .is_some_and(|half_open| half_open.verified.as_ref().is_none_or(|it| it.payloads.sa().is_some()));
+        let count = Count::of_new(record, has_requested_child, ctx);
         // Reuse an existing sealer for these keys: a second IV counter would repeat IVs.
         let half_open = self.half_open.remove(record.spi).map(|half_open| {
             half_open.permit.refund(logins_max(record, ctx).map(|max| (&record.peer_id, max)), ctx.now);

@@ -121,7 +121,7 @@ impl Sa {
             self.next = self.next.min(until);
         }
         match self.count {
-            Count::Done if record.children.is_empty() => self.count = Count::Childless,
+            Count::Done if record.children.is_empty() => self.count = Count::of_new(record, false, ctx),
             Count::Due(_) | Count::Childless if !record.children.is_empty() => {
                 self.count = Count::of_new(record, true, ctx);
             }

@@ -161,6 +161,21 @@ fn overlapping_childless_logins_close_exactly_the_excess() {
 }
 
 #[test]
+fn logins_that_delete_their_child_stay_bounded() {
+    let mut lab = lab_with_max_tunnels(2);
+    lab.gateway.connections[0].pools.clear();
+    for _ in 0..10 {
+        lab.now += 10;
+        let mut client = lab.connect(next_device(&lab));
+        let child = client.children()[0].spi_in;
+        lab.run(&mut client, ClientCommand::DeleteChild(child));
+        assert!(established(&lab).len() <= 4);
+    }
+    lab.sleep(FIRST_CHILD_MS);
+    assert_eq!(established(&lab).len(), 2);
+}
+
+#[test]
 fn delayed_login_at_the_limit_closes_no_newer_tunnel() {
     let mut lab = lab_with_max_tunnels(1);
     let (_, delayed) = lab.complete_init(at_port("anna", 4_000));

@@ -32,7 +32,7 @@ pub struct SilenceQuery {
 /// The progress of a new login in enforcing the limit.
 pub(in crate::ike) enum Count {
     Done,
-    /// Within the limit, and counted again when it gets a Child SA.
+    /// Counted without a Child SA, and counted again when it gets one.
     Childless,
     /// From this time. A login without a Child SA (RFC 6023) first gets the time to request one.
     Due(Millis),
@@ -46,7 +46,6 @@ pub(in crate::ike) enum Count {
 enum Class {
     /// A device whose Child SA is refused keeps trying, so its IKE SAs are less silent than an idle tunnel.
     NoTunnel,
-    RefusedLogin,
     /// Most likely that of the same connection of the same device, before its restart.
     Predecessor,
     Older,
@@ -55,10 +54,11 @@ enum Class {
 }
 
 impl Count {
-    /// Returns the state of a login that has just been committed. `has_requested_child` is false for RFC 6023.
+    /// Returns the state of a login. `has_requested_child` is false for RFC 6023, and for one that is not new.
     pub fn of_new(record: &IkeRecord, has_requested_child: bool, ctx: &Context<'_>) -> Count {
-        let wait_ms = if has_requested_child { 0 } else { FIRST_CHILD_MS };
-        if others_and_excess(record, ctx).1 == 0 { Count::Done } else { Count::Due(ctx.now.after(wait_ms)) }
+        let is_due = has_requested_child && others_and_excess(record, ctx).1 > 0;
+        let due_at = ctx.now.after(if is_due { 0 } else { FIRST_CHILD_MS });
+        if is_due || record.children.is_empty() { Count::Due(due_at) } else { Count::Done }
     }
 
     /// Returns the time for the next step.
@@ -108,13 +108,14 @@ impl Endpoint {
     ) -> Option<Action> {
         let sa = self.sas.get_mut(&record.spi).filter(|sa| sa.count.due_at() <= ctx.now)?;
         let (mut all, mut excess) = others_and_excess(record, ctx);
-        // A login that may still get its Child SA is counted then.
+        // A login that may still get its Child SA is counted then, or at its deadline.
         let is_new = |it: &IkeRecord| ctx.utc.since(it.established_at) < FIRST_CHILD_MS;
-        let pending = all.extract_if(.., |it| it.is_login() && it.children.is_empty() && is_new(it)).count();
-        excess = excess.saturating_sub(if record.children.is_empty() { 0 } else { pending });
+        let pending = all.extract_if(.., |it| it.is_login() && it.children.is_empty() && is_new(it));
+        let spared = pending.take(logins_max(record, ctx).unwrap_or(0)).count();
+        excess = excess.saturating_sub(if record.children.is_empty() { 0 } else { spared });
         let known = match &sa.count {
             _ if excess == 0 => {
-                sa.count = Count::Done;
+                sa.count = if record.children.is_empty() { Count::Childless } else { Count::Done };
                 return None;
             }
             // A login that does not work closes no tunnel.
@@ -133,9 +134,8 @@ impl Endpoint {
             known.and_then(|known| known.get(&it.spi).copied()).unwrap_or_else(|| assumed_ms(it))
         };
         let class = |it: &IkeRecord| match it.spi == record.spi {
-            true if known.is_none() => Class::RefusedLogin,
+            _ if it.phase != Phase::Established || it.children.is_empty() => Class::NoTunnel,
             true => Class::Login,
-            false if it.phase != Phase::Established || it.children.is_empty() => Class::NoTunnel,
             false if has_overtaken(it, record, ctx) => Class::Newer,
             false if is_on_same_path(it, record) && has_same_networks(it, record) => Class::Predecessor,
             false => Class::Older,
