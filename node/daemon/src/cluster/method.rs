@@ -103,7 +103,7 @@ methods! {
     ACTIVITY = 46, ActivityRequest => ActivityResponse, since 5;
     /// Claims (true) or releases the right to run `recover`, and returns the ID of its holder (`cluster::recovery_claim`).
     RECOVERY_CLAIM = 47, bool => u64, since 5;
-    /// Asks a witness to call `CHECKS` on the node with this ID (`failover::witness`).
+    /// Like `CHECKS`, for the gateway with this ID, if that could serve. A witness passes it on (`failover::witness`).
     CHECKS_OF = 48, u64 => CheckReport, since 6;
 }
 

@@ -166,7 +166,9 @@ pub async fn start(
 
 /// Starts the network checks of a gateway. They need no majority.
 pub fn start_checks(node: &Node, ctx: &NodeContext) {
-    let Some(network) = node.network.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+    let Some((network, impaired)) = node.network.lock().unwrap_or_else(PoisonError::into_inner).take() else {
+        return;
+    };
     let NodeContext { cluster, rpc, monitor, observe, .. } = ctx.clone();
     let (data_dir, lease_ms) = (node.config.data_dir.clone(), node.config.timing.lease_ms);
     let context = CheckContext {
@@ -176,6 +178,7 @@ pub fn start_checks(node: &Node, ctx: &NodeContext) {
         observe,
         data_dir,
         lease_ms,
+        impaired,
         evacuated: node.evacuated.clone(),
     };
     node.spawn("checks", checks::start(context, network));

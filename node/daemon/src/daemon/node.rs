@@ -42,6 +42,9 @@ use crate::segment::mailboxes::Mailboxes;
 use crate::segment::{NodeContext, dispatch};
 use crate::tasks;
 
+/// The network that a gateway checks, and whether its host is impaired.
+type CheckInputs = (Box<dyn checks::Network>, watch::Receiver<bool>);
+
 /// Time allowed for Raft to shut down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -66,7 +69,7 @@ pub struct Node {
     pub(super) filter: FilterHandle,
     pub(crate) member: MemberWatch,
     /// The network of a gateway's checks, until the member takes it.
-    pub(super) network: Mutex<Option<Box<dyn checks::Network>>>,
+    pub(super) network: Mutex<Option<CheckInputs>>,
     /// Set while the checks keep this node out of service.
     pub(super) evacuated: watch::Sender<bool>,
     pub(super) forwarding: node_steering::forward::Keepalive,
@@ -152,7 +155,7 @@ impl Node {
 
     /// Makes a gateway give up its segments while its host is `impaired`, or its checks of `network` fail.
     pub fn watch_network(&self, network: Box<dyn checks::Network>, impaired: watch::Receiver<bool>) {
-        *self.network.lock().unwrap_or_else(PoisonError::into_inner) = Some(network);
+        *self.network.lock().unwrap_or_else(PoisonError::into_inner) = Some((network, impaired.clone()));
         let (evacuated, member) = (self.evacuated.subscribe(), self.member.clone());
         self.spawn("carrier", tasks::carrier::watch(impaired, evacuated, member, self.gateway.clone()));
     }

@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::stats::{self, NodeStats, StatsRequest};
+use crate::failover::judgement::Symptoms;
 use crate::failover::liveness::Liveness;
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement::LAG_ENTRIES_MAX;
@@ -53,12 +54,12 @@ pub fn lease_start(members: &Members, ends: [NodeId; 2], round_trip: Range<Milli
 
 /// Starts the tasks of a witness.
 pub fn start(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor, stop: &watch::Receiver<bool>) {
-    actor::spawn_critical("relay-checks", stop.clone(), relay_checks(rpc.clone()));
+    actor::spawn_critical("relay-checks", stop.clone(), relay_checks(rpc.clone(), monitor.clone()));
     actor::spawn_critical("yield-leadership", stop.clone(), yield_leadership(cluster, rpc, monitor));
 }
 
 /// Gets the results of a gateway's network checks for another one, whose link to it has failed. Never returns.
-async fn relay_checks(rpc: Rpc) {
+async fn relay_checks(rpc: Rpc, monitor: PeerMonitor) {
     // The handler must not own `rpc`, which owns the handler.
     let (sender, mut requests) = mpsc::channel(RELAYED_MAX);
     rpc.register(method::CHECKS_OF, move |_, node: u64| {
@@ -68,8 +69,9 @@ async fn relay_checks(rpc: Rpc) {
         async move { report.await.unwrap_or_default() }
     });
     while let Some((node, reply)) = requests.recv().await {
-        if !reply.is_closed() {
-            let report = rpc.call(node, method::CHECKS, &(), stats::RPC_TIMEOUT).await;
+        let is_faulty = monitor.judgement().peers.get(&node).is_some_and(|it| it.any(Symptoms::SEVERE));
+        if !is_faulty && !reply.is_closed() {
+            let report = rpc.call(node, method::CHECKS_OF, &node.0, stats::RPC_TIMEOUT).await;
             let _ = reply.send(report.unwrap_or_default());
         }
     }

@@ -53,6 +53,8 @@ pub struct CheckContext {
     pub observe: Observe,
     pub data_dir: PathBuf,
     pub lease_ms: u64,
+    /// Set while this node cannot carry traffic, as without a carrier.
+    pub impaired: watch::Receiver<bool>,
     /// Set while this node should own no segments.
     pub evacuated: watch::Sender<bool>,
 }
@@ -66,13 +68,15 @@ pub fn start(ctx: CheckContext, network: Box<dyn Network>) -> impl Future<Output
     ctx.evacuated.send_replace(memory.evacuated);
     let interval = ROUND_MIN.max(Duration::from_millis(ctx.lease_ms));
     let (report, latest) = watch::channel((Instant::now(), CheckReport::default()));
-    ctx.rpc.register(method::CHECKS, move |_, (): ()| {
+    let current = move || {
         let (at, report) = latest.borrow().clone();
-        std::future::ready(if at.elapsed() < STALE_ROUNDS * interval {
-            report
-        } else {
-            CheckReport::default()
-        })
+        if at.elapsed() < STALE_ROUNDS * interval { report } else { CheckReport::default() }
+    };
+    let (own, impaired) = (current.clone(), ctx.impaired.clone());
+    ctx.rpc.register(method::CHECKS, move |_, (): ()| std::future::ready(current()));
+    // The gateway for which a witness asks cannot see whether this node could replace it.
+    ctx.rpc.register(method::CHECKS_OF, move |_, _: u64| {
+        std::future::ready(if *impaired.borrow() { CheckReport::default() } else { own() })
     });
     let (stored, changes) = watch::channel(memory.clone());
     let writer = store(changes, ctx.data_dir.clone());

@@ -167,16 +167,17 @@ fn only_the_node_that_explains_all_failures_is_faulty() {
 #[test]
 fn leader_that_is_cut_off_hands_over_by_way_of_the_witness() {
     for link in [&[Tcp(A, B)][..], &[Udp(B, A)], &[Udp(B, A), Udp(A, B), Tcp(A, B), Tcp(B, A)]] {
-        let mut judges = Judges::new(true);
-        judges.run(ROUNDS, link);
-        let incarnation = Incarnation(1);
-        apply(&mut judges.state, incarnate(A, Incarnation(0), incarnation));
-        apply(&mut judges.state, Command::SetCutOff { node: A, incarnation, cut_off: true });
-        assert_eq!(judges.run(ROUNDS, link)[&A].next_leader, Some(C), "{link:?}");
-        let incarnation = Incarnation(2);
-        apply(&mut judges.state, incarnate(B, Incarnation(0), incarnation));
-        apply(&mut judges.state, Command::SetCutOff { node: B, incarnation, cut_off: true });
-        assert_eq!(judges.run(ROUNDS, link)[&A].next_leader, Some(C), "B may be repaired: {link:?}");
+        // B cannot commit the end of its own fault.
+        for cut_off in [&[A][..], &[A, B]] {
+            let mut judges = Judges::new(true);
+            judges.run(ROUNDS, link);
+            for &node in cut_off {
+                let incarnation = Incarnation(node.0);
+                apply(&mut judges.state, incarnate(node, Incarnation(0), incarnation));
+                apply(&mut judges.state, Command::SetCutOff { node, incarnation, cut_off: true });
+            }
+            assert_eq!(judges.run(ROUNDS, link)[&A].next_leader, Some(C), "{link:?}, {cut_off:?}");
+        }
     }
 }
 
