@@ -124,14 +124,16 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
     }
 }
 
-/// Asks before a file that may be outdated discards settings, if anyone would gain access.
+/// Asks before a file that may be outdated removes an access rule, or discards settings so that anyone gains access.
 fn confirm_wider_access(source: &GatewaySource, context: &Context) -> Result<(), UserError> {
     let diff = context.slow_call(call::ConfigDiff { source: source.clone().into() }, CHANGE_TIMEOUT)?;
-    if !discards_settings(&diff.changes) || diff.access.iter().all(|it| it.gains.is_empty()) {
+    let widens = discards_settings(&diff.changes) && diff.access.iter().any(|it| !it.gains.is_empty());
+    let removes_rule = diff.changes.iter().any(|it| it.key.starts_with("access.") && it.new.is_none());
+    if !widens && !removes_rule {
         return Ok(());
     }
     let question =
-        format!("{}This discards settings in force, and widens access. Apply it? [y/N]", diff_text(&diff));
+        format!("{}This discards settings in force that control access. Apply it? [y/N]", diff_text(&diff));
     let is_yes = |answer: &str| Ok(matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes"));
     if Questions::new(Some(&mut std::io::stdin().lock())).offer(&question, is_yes)? == Some(true) {
         return Ok(());

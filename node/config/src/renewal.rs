@@ -19,15 +19,22 @@ impl GatewaySource {
     pub fn keep_renewed(&mut self, history: &[GatewaySource]) -> Vec<String> {
         let Some(current) = history.first() else { return Vec::new() };
         let age = |chain: &Secret| history.iter().rposition(|it| it.files.values().any(|file| file == chain));
+        let is_full = history.len() >= raft_state::limits::HISTORY_MAX;
         let (text, mut kept) = (self.toml.clone(), Vec::new());
         let (model, current_model) = (Table::parse(&text).0, Table::parse(&current.toml).0);
         let in_force = credential_files(&current_model);
         let in_force: BTreeMap<&str, [&str; 2]> =
             in_force.iter().flat_map(|(files, names)| names.iter().map(|name| (*name, *files))).collect();
         for ([chain_file, _], connections) in credential_files(&model) {
-            let Some(files) = in_force.get(connections[0]) else { continue };
+            // The connection may have been renamed.
+            let same_file = || in_force.values().find(|[chain, _]| *chain == chain_file);
+            let Some(files) = in_force.get(connections[0]).or_else(same_file) else { continue };
             let [Some(chain), Some(key)] = files.map(|name| current.files.get(name)) else { continue };
-            if self.files.get(chain_file).and_then(age) > age(chain)
+            let Some(applied) = self.files.get(chain_file) else { continue };
+            let issued = |pem: &Secret| Some(Certificate::from_pem(pem.as_bytes()).ok()?.first()?.valid.0);
+            // A certificate that was replaced long ago has left the history.
+            let is_forgotten = is_full && age(applied).is_none() && issued(applied) < issued(chain);
+            if (age(applied) > age(chain) || is_forgotten)
                 && let Ok(renewed) = self.with_certificate(chain, key, Some(connections[0]))
             {
                 *self = renewed;

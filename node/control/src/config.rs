@@ -192,7 +192,16 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
         let change = Change::new(self, target.source.clone(), CrlRemoval::Refused).await?;
         // A revision that came after the check may have revoked a certificate.
         let checked = Some(change.previous);
-        change.commit(self, |_| self.config_apply(target.source, None, None, checked)).await
+        let adds_key = |it: &api::ConfigChange| {
+            it.old.is_none() && it.key.starts_with("authorities.") && it.key.ends_with(".key")
+        };
+        let takes_over = change.changes.iter().any(adds_key);
+        let mut applied =
+            change.commit(self, |_| self.config_apply(target.source, None, None, checked)).await?;
+        applied.notices.extend(takes_over.then(|| {
+            "the cluster cannot revoke what the CA's directory has issued until you run `pontoon pki list --dir DIR`".to_owned()
+        }));
+        Ok(applied)
     }
 }
 

@@ -101,7 +101,7 @@ impl Store {
             }
         }
         let with_hint =
-            |error: UserError| error.hint("pontoon pki init   (creates a CA in a directory), or --dir DIR");
+            |error: UserError| error.hint("--dir DIR   (names the directory of a CA), or pontoon pki init");
         let listed = list(name, purpose != Purpose::List, context)
             .map_err(|error| if error.exit == Exit::NoQuorum { error } else { with_hint(error) })?;
         if listed.authority.is_none() && listed.certificates.is_empty() {

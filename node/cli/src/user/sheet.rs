@@ -156,7 +156,7 @@ fn read_cell(
         }
         (Column::Groups, _) => {
             user.groups_split_at_spaces =
-                cell.split([',', ';', '|', '\n']).any(|it| it.split_whitespace().count() > 1);
+                cell.split([',', ';', '|']).any(|it| it.split_whitespace().count() > 1);
             user.settings.groups = Some(items().map(group_name).collect::<Result<_, _>>()?)
         }
         (Column::Expires, text) => user.settings.expires = Some(expiry(text)?),

@@ -117,20 +117,17 @@ impl Authority<'_> {
             found.postdated.insert(format!("a CRL of {name} is dated {date}, which is in the future"));
         }
 
-        let mut failures = Vec::new();
-        let mut has_responder = false;
-        for (url, row) in sources.responders(IssuerId::of(self.ca)) {
-            match &row.requests.failure {
-                Some(failure) => {
-                    failures.push(format!("no OCSP status from {url} for {name}: {}", failure.why))
-                }
-                // A responder that some certificates name does not replace the CRL that the administrator has named.
-                None if row.is_configured || !self.has_crl_key => return,
-                None => has_responder = true,
-            }
-        }
-        if has_responder {
-            failures.clear();
+        let responders = Vec::from_iter(sources.responders(IssuerId::of(self.ca)));
+        let describe = |(url, row): &(&String, &Source)| {
+            Some(format!("no OCSP status from {url} for {name}: {}", row.requests.failure.as_ref()?.why))
+        };
+        let mut working = responders.iter().map(|(_, row)| row).filter(|row| row.requests.failure.is_none());
+        let has_answer = working.clone().any(|row| row.requests.answered_at.is_some());
+        let failures = Vec::from_iter(responders.iter().filter(|_| !has_answer).filter_map(describe));
+        let has_responder = !responders.is_empty() && failures.is_empty();
+        // Some certificates may name only a CRL, so a responder that others name does not replace one that is in use.
+        if has_responder && !self.has_crl_key && (lists.is_empty() || working.any(|row| row.is_configured)) {
+            return;
         }
         let mut missing = self.failed_urls(&signers, &lists, cache);
         for list in lists.iter().filter(|list| !list.is_delta()) {

@@ -73,6 +73,19 @@ async fn failure_is_reported_only_while_the_ca_has_no_other_source() {
 }
 
 #[tokio::test]
+async fn learned_responder_does_not_hide_an_expired_crl() {
+    let root = Ca::root("corp");
+    let (ca, configuration) = (certificates(&root).remove(0), following(&root));
+    configuration
+        .revocations
+        .set_sources(RevocationSources { follows_ocsp_urls: true, ..Default::default() });
+    let mut updater = alone(&configuration);
+    updater.cache().responders().learn(CLOSED_PORT, &ca, IssuerId::of(&ca));
+    updater.put_file(&root, &root.revoke(&[], (1_000, 2_000)));
+    assert!(updater.health().contains("expired on"));
+}
+
+#[tokio::test]
 async fn failed_responder_is_asked_again_without_a_login() {
     let root = Ca::root("corp");
     let (broken, requests) = server(ok_response(b"<html>"), false).await;
