@@ -36,8 +36,10 @@ impl Endpoint {
     ) -> RequestOutcome {
         // A login that escaped to a new IKE SA before it is counted would not be limited by `max_tunnels`.
         let is_within_limit = || Count::of_new(record, true, ctx).due_at() > ctx.now;
-        let Some(sa) =
-            self.sas.get(&record.spi).filter(|sa| matches!(sa.count, Count::Done) || is_within_limit())
+        let Some(sa) = self
+            .sas
+            .get(&record.spi)
+            .filter(|sa| matches!(sa.count, Count::Done | Count::Childless) || is_within_limit())
         else {
             return RequestOutcome::refuse_with(NotifyType::TEMPORARY_FAILURE);
         };

@@ -188,7 +188,7 @@ fn others_and_excess(record: &IkeRecord, ctx: &Context<'_>) -> (Vec<Arc<IkeRecor
     // An IKE SA that began to close while the new login was being committed has kept its addresses.
     let counts = |it: &IkeRecord| it.phase == Phase::Established || !it.inner_addresses.is_empty();
     others.retain(|it| counts(it) && it.spi != record.spi && !provisional.contains(&it.spi));
-    others.retain(|it| ctx.is_of_peer(it, &record.peer_id));
+    others.retain(|it| ctx.is_of_peer(it, &record.peer_id) && it.colliding_ike_sa() != Some(record.spi));
     let logins = if is_sample { counted } else { others.len() + 1 };
     (others, logins.saturating_sub(limit))
 }
