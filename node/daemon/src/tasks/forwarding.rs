@@ -372,7 +372,7 @@ impl Forwarding {
         for (side, port) in self.forwarder.ports().iter().filter(|(_, port)| port.mode == Mode::Announce) {
             for member in self.peers.blocked(side).filter_map(|node| state.members().get(node)) {
                 problems.push(format!(
-                    "frames of {} bytes with a foreign source address do not reach {} on {}",
+                    "frames of {} bytes with a foreign source address do not reach {} on {}, or many are lost",
                     port.mtu, member.name, port.name
                 ));
             }
@@ -381,7 +381,9 @@ impl Forwarding {
         let mut lossy = Vec::new();
         for (side, port) in self.forwarder.ports().iter() {
             let members = self.peers.lossy(side).filter_map(|node| state.members().get(node));
-            lossy.extend(members.map(|it| format!("many frames to {} on {} are lost", it.name, port.name)));
+            lossy.extend(
+                members.map(|it| format!("many frames to or from {} on {} are lost", it.name, port.name)),
+            );
         }
         observe.check(HealthCode::ForwardingLossy, !lossy.is_empty(), || lossy.join("; "));
     }
