@@ -266,20 +266,23 @@ fn new_owner_counts_the_logins_that_the_previous_one_has_not() {
 
 #[test]
 fn colliding_rekey_does_not_count_as_a_login() {
-    for is_taken_over in [false, true] {
-        let mut lab = lab_with_max_tunnels(1);
+    // The other login exceeds a limit that was lowered.
+    for (is_taken_over, others) in [(false, 0), (true, 0), (false, 1)] {
+        let mut lab = lab_with_max_tunnels(2);
         let mut client = lab.connect(client_config("anna"));
+        (0..others).for_each(|_| drop(lab.connect(next_device(&lab))));
+        lab.gateway.connections[0].max_tunnels = 1;
         let ours = lab.command(SaCommand::RekeyIke(spi_of(&client)));
         lab.now += 100;
         let theirs = lab.client_command(&mut client, ClientCommand::RekeyIke);
         lab.deliver_all(&theirs);
-        assert_eq!((ours.len(), established(&lab).len()), (1, 2));
+        assert_eq!((ours.len(), established(&lab).len()), (1, 2 + others));
         if is_taken_over {
             lab.take_over();
         }
         for wait_ms in [0, FIRST_CHILD_MS] {
             lab.sleep(wait_ms);
-            assert_eq!((established(&lab).len(), causes(&lab)), (2, Vec::new()));
+            assert_eq!((established(&lab).len(), causes(&lab)), (2 + others, Vec::new()));
         }
     }
 }

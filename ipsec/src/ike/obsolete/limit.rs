@@ -183,12 +183,12 @@ fn others_and_excess(record: &IkeRecord, ctx: &Context<'_>) -> (Vec<Arc<IkeRecor
         others.retain(|it| !it.has_peer_at(record.path.peer));
         others.extend(ctx.view.some_of_peer(record, Some(record.path.peer), wanted));
     }
-    // During a rekey collision, one login has two established IKE SAs.
+    // During a rekey collision, one login has two established IKE SAs. The new one is not counted, and closes nothing.
     let provisional: BTreeSet<Spi> = others.iter().filter_map(|other| other.colliding_ike_sa()).collect();
     // An IKE SA that began to close while the new login was being committed has kept its addresses.
     let counts = |it: &IkeRecord| it.phase == Phase::Established || !it.inner_addresses.is_empty();
     others.retain(|it| counts(it) && it.spi != record.spi && !provisional.contains(&it.spi));
-    others.retain(|it| ctx.is_of_peer(it, &record.peer_id) && it.colliding_ike_sa() != Some(record.spi));
+    others.retain(|it| ctx.is_of_peer(it, &record.peer_id));
     let logins = if is_sample { counted } else { others.len() + 1 };
-    (others, logins.saturating_sub(limit))
+    (others, if provisional.contains(&record.spi) { 0 } else { logins.saturating_sub(limit) })
 }
