@@ -118,8 +118,8 @@ fn certificate_urls(env: &TestEnv) -> Result {
     let connected = Connected::without_tunnel(env, &gateway)?;
     let Connected { client, node, world } = &connected;
     let (place, signer) = ((&world.server, PORT), signer(&root, "responder"));
-    let responder =
-        Responder::start(place, &env.path("responder"), (&root, &signer), (&[], &[1, 2, 3, 4, 5]))?;
+    let _responder =
+        Responder::start(place, &env.path("responder"), (&root, &signer), (&[8], &[1, 2, 3, 4, 5]))?;
     let crls = Server::start(&world.server, CRL_PORT)?;
     crls.publish("/test.crl", root.revoke(&[1, 2, 3, 4, 5], (now_s() - 60, now_s() + 3_600)));
     let configured = format!("ocsp.url = \"{}\"\n", url(PORT));
@@ -148,7 +148,7 @@ fn certificate_urls(env: &TestEnv) -> Result {
         let fetched = (asked, !crls.readers("/test.crl").is_empty());
         ensure!(fetched == (statuses, has_crl), "after serial {serial}, statuses and CRL are {fetched:?}");
     }
-    tunnel_falls_back_to_crl(&connected, &gateway, &root, (&responder, &crls))?;
+    tunnel_falls_back_to_crl(&connected, &gateway, &root, &crls)?;
     responder_of_issuing_ca(env, &connected, &gateway, &root)
 }
 
@@ -157,7 +157,7 @@ fn tunnel_falls_back_to_crl(
     Connected { client, node, .. }: &Connected,
     gateway: &Gateway,
     root: &Ca,
-    (responder, crls): (&Responder, &Server),
+    crls: &Server,
 ) -> Result {
     // This forgets the CRL of the earlier certificates.
     node.apply(&format!("certificate_urls = []\n{}", gateway.toml()))?;
@@ -168,7 +168,6 @@ fn tunnel_falls_back_to_crl(
         Ok(())
     })?;
     node.apply(&gateway.toml())?;
-    responder.set(&[8], &[])?;
     crls.publish("/other.crl", root.revoke(&[8], (now_s() - 30, now_s() + 3_600)));
     let own = root.issue_with(ALICE, &[ALICE], Key::P256, |params| {
         name_responder(params, 8, PORT);

@@ -193,7 +193,10 @@ fn sign_in(browser: &mut Browser, node: &Pontoon, role: &str) -> Result<String> 
     open(browser, &format!("https://{API}/console/#users"))?;
     browser.wait_until("['live', 'locked'].includes(document.body.dataset.state)")?;
     if browser.evaluate("one('#sign-in').hidden")? == true {
+        // The old page can show the form too, until the reload replaces it.
+        browser.evaluate("window.isOld = true")?;
         browser.click("#sign-out")?;
+        browser.wait_until("!window.isOld")?;
         browser.wait_for_text("#sign-in", "token")?;
     }
     browser.type_into("#token", &token)?;
