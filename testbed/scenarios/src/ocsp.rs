@@ -35,13 +35,7 @@ fn cluster(env: &TestEnv) -> Result {
         present(&fixture, serial)?;
         expect_login_refused(&fixture.client, fixture.cluster.any()?, REFUSED).context(what)?;
     }
-    eventually(TIMEOUT, || {
-        for edge in fixture.cluster.present() {
-            let stored = fixture.cluster.node(edge).data_dir().join("revocations/ocsp/responders");
-            ensure!(stored.exists(), "{edge} has not learned the responder");
-        }
-        Ok(())
-    })?;
+    wait_urls_stored(&fixture, &[url(PORT)])?;
 
     // The new owner has never seen the certificate.
     present(&fixture, 1)?;
@@ -73,6 +67,18 @@ fn cluster(env: &TestEnv) -> Result {
     })
 }
 
+/// Waits until every node has copied these URLs from the one that has learned them.
+fn wait_urls_stored(fixture: &ClusterFixture, urls: &[String]) -> Result {
+    eventually(TIMEOUT, || {
+        for edge in fixture.cluster.present() {
+            let file = fixture.cluster.node(edge).data_dir().join("revocations/ocsp/responders");
+            let stored = String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()).into_owned();
+            ensure!(urls.iter().all(|url| stored.contains(url.as_str())), "{edge} has not learned {urls:?}");
+        }
+        Ok(())
+    })
+}
+
 fn never_answered(env: &TestEnv) -> Result {
     let root = Ca::root("test");
     let gateway = certified_gateway(env, &root, Key::P256)?;
@@ -92,6 +98,7 @@ fn never_answered(env: &TestEnv) -> Result {
         })
     };
     expect_warnings(&fixture)?;
+    wait_urls_stored(&fixture, &urls)?;
 
     let owner = fixture.owner()?;
     fixture.cluster.any()?.apply(&with_remote(&gateway, "revocation = \"relaxed\""))?;
