@@ -99,7 +99,7 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
         ConfigCommand::Apply { file, comment, base, if_revision } => {
             let (source, ca_dir) = load(&file, context)?;
             if base.or(if_revision).is_none() && std::io::stdin().is_terminal() {
-                confirm_wider_access(&source, context)?;
+                confirm_if_outdated(&source, context)?;
             }
             let _lock = handover::before_apply(ca_dir.as_deref(), context)?;
             let call =
@@ -124,16 +124,16 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
     }
 }
 
-/// Asks before a file that may be outdated removes an access rule, or discards settings so that anyone gains access.
-fn confirm_wider_access(source: &GatewaySource, context: &Context) -> Result<(), UserError> {
+/// Asks before a file that may be outdated undoes a later revision, or discards settings so that anyone gains access.
+fn confirm_if_outdated(source: &GatewaySource, context: &Context) -> Result<(), UserError> {
     let diff = context.slow_call(call::ConfigDiff { source: source.clone().into() }, CHANGE_TIMEOUT)?;
     let widens = discards_settings(&diff.changes) && diff.access.iter().any(|it| !it.gains.is_empty());
-    let removes_rule = diff.changes.iter().any(|it| it.key.starts_with("access.") && it.new.is_none());
-    if !widens && !removes_rule {
-        return Ok(());
-    }
-    let question =
-        format!("{}This discards settings in force that control access. Apply it? [y/N]", diff_text(&diff));
+    let harm = match diff.changes.iter().filter_map(|change| change.undoes).min() {
+        Some(revision) => format!("undoes changes that were made in revision {revision} or later"),
+        None if widens => "discards settings in force that control access".to_owned(),
+        None => return Ok(()),
+    };
+    let question = format!("{}This {harm}. Apply it? [y/N]", diff_text(&diff));
     let is_yes = |answer: &str| Ok(matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes"));
     if Questions::new(Some(&mut std::io::stdin().lock())).offer(&question, is_yes)? == Some(true) {
         return Ok(());
@@ -322,7 +322,7 @@ fn about_line(about: &ConfigRevision) -> String {
 }
 
 fn changes<'a>(changes: impl IntoIterator<Item = &'a ConfigChange>) -> String {
-    let line = |ConfigChange { key, old, new, added }: &ConfigChange| {
+    let line = |ConfigChange { key, old, new, added, undoes }: &ConfigChange| {
         let origin = |verb: &str| match added {
             Some(ConfigOrigin { revision, or_earlier }) => {
                 format!("    # {verb} revision {revision}{}", if *or_earlier { " or earlier" } else { "" })
@@ -330,7 +330,10 @@ fn changes<'a>(changes: impl IntoIterator<Item = &'a ConfigChange>) -> String {
             None => String::new(),
         };
         match (old, new) {
-            (None, Some(new)) => format!("+ {key} = {new}\n"),
+            (None, Some(new)) => match undoes {
+                Some(revision) => format!("+ {key} = {new}    # was removed by revision {revision}\n"),
+                None => format!("+ {key} = {new}\n"),
+            },
             (Some(old), None) => format!("- {key} = {old}{}\n", origin("added by")),
             _ => format!("~ {key} = {} -> {}{}\n", or_dash(old), or_dash(new), origin("was set by")),
         }

@@ -236,6 +236,7 @@ fn changes_print_summary_and_undo_hint() {
         old: old.map(str::to_owned),
         new: new.map(str::to_owned),
         added: None,
+        undoes: None,
     };
     let revision = api::ConfigRevision {
         revision: 38,

@@ -53,8 +53,8 @@ impl GatewaySource {
         self.changes(self.flattened(key), newer.flattened(key), key)
     }
 
-    /// Sets `added` in the changes that remove or replace a value of this source, which is `revision`. `older` has the
-    /// stored revisions before it, newest first.
+    /// Sets `added` and `undoes` in the changes to this source, which is `revision`. `older` has the stored revisions
+    /// before it, newest first.
     pub fn trace_origins(
         &self,
         mut revision: u64,
@@ -62,29 +62,36 @@ impl GatewaySource {
         changes: &mut [api::ConfigChange],
         key: &Secret,
     ) {
-        let mut open: Vec<_> = changes.iter_mut().filter(|change| change.old.is_some()).collect();
+        let lacks_origin = |change: &api::ConfigChange| change.old.is_some() && change.added.is_none();
+        let is_order = |change: &api::ConfigChange| change.key.ends_with(ORDER_SUFFIX);
         let (mut newer, mut searched) = (None, 0);
         for source in older {
             searched += source.size();
-            if open.is_empty() || searched > SEARCHED_LEN_MAX {
+            if changes.iter().all(|change| change.undoes.is_some()) || searched > SEARCHED_LEN_MAX {
                 break;
             }
             let flat = source.flattened(key);
-            let next = newer.replace(flat.clone()).unwrap_or_else(|| self.flattened(key));
-            let changed: HashSet<_> = source.changes(flat, next, key).into_iter().map(|it| it.key).collect();
-            for change in open.extract_if(.., |change| changed.contains(&change.key)) {
-                change.added = Some(api::ConfigOrigin { revision, or_earlier: false });
+            for change in changes.iter_mut().filter(|it| flat.values.get(&it.key) == it.new.as_ref()) {
+                change.undoes.get_or_insert(revision);
+            }
+            if changes.iter().any(lacks_origin) {
+                let next = newer.replace(flat.clone()).unwrap_or_else(|| self.flattened(key));
+                let changed: HashSet<_> =
+                    source.changes(flat, next, key).into_iter().map(|it| it.key).collect();
+                for change in changes.iter_mut().filter(|it| lacks_origin(it) && changed.contains(&it.key)) {
+                    change.added = Some(api::ConfigOrigin { revision, or_earlier: false });
+                }
             }
             revision -= 1;
         }
         // An order that no revision has changed came about by additions.
-        for change in open.into_iter().filter(|change| !change.key.ends_with(ORDER_SUFFIX)) {
+        for change in changes.iter_mut().filter(|change| lacks_origin(change) && !is_order(change)) {
             change.added = Some(api::ConfigOrigin { revision, or_earlier: revision > 1 });
         }
     }
 
     fn changes(&self, mut old: Flat, new: Flat, key: &Secret) -> Vec<api::ConfigChange> {
-        let change = |old, key, new| api::ConfigChange { key, old, new, added: None };
+        let change = |old, key, new| api::ConfigChange { key, old, new, added: None, undoes: None };
         let pairs = new.values.into_iter().map(|(key, new)| change(old.values.remove(&key), key, Some(new)));
         let mut changes: Vec<_> = pairs.filter(|it| it.old != it.new).collect();
         changes.extend(old.values.into_iter().map(|(key, old)| change(Some(old), key, None)));
@@ -215,6 +222,26 @@ mod tests {
             current.trace_origins(revision, &older, &mut changes, &key);
             let origins = changes.iter().map(|change| change.added.map(|it| (it.revision, it.or_earlier)));
             assert_eq!(origins.collect::<Vec<_>>(), expected);
+        }
+    }
+
+    #[test]
+    fn change_undoes_the_revision_before_which_the_key_was_the_same() {
+        let key = Secret::from_slice(b"key");
+        let revisions = ["a = 3\nc = 1\n", "a = 2\nc = 1\n", "a = 1\nb = 1\nc = 1\n"];
+        let of = |toml: &str| GatewaySource { toml: toml.into(), ..GatewaySource::default() };
+        let [current, older @ ..] = revisions.map(of);
+        for (new, expected) in [
+            ("a = 2\nc = 1\n", Some(3)),
+            ("a = 1\nc = 1\n", Some(2)),
+            ("a = 4\nc = 1\n", None),
+            ("a = 3\nb = 1\nc = 1\n", Some(2)),
+            ("a = 3\nb = 2\nc = 1\n", None),
+            ("a = 3\n", None),
+        ] {
+            let mut changes = current.diff(&of(new), &key);
+            current.trace_origins(3, &older, &mut changes, &key);
+            assert_eq!(Vec::from_iter(changes.iter().map(|it| it.undoes)), [expected], "{new}");
         }
     }
 }

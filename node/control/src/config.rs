@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::backend::{Backend, ControlResult};
 use super::radius_restrictions::{self, Support};
 use super::wire::ExportContent;
-use crate::outdated::{gains, keep_renewed};
+use crate::outdated::{gains, keep_renewed, restored};
 use crate::{Handle, call};
 
 pub use crate::outdated::discards_settings;
@@ -171,6 +171,7 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
             return Err(revision_conflict(previous, wanted));
         }
         if may_be_outdated && discards_settings(&change.changes) {
+            notices.extend(restored(&change.changes));
             notices.extend(gains(&self.access_changes(change.gateway.clone()).await?));
         }
         let mut applied = if change.is_stored(&source).await? {
@@ -247,7 +248,7 @@ impl Change {
         let (key, old) = (backend.fingerprint_key(), current.clone());
         let reviewed = blocking(move || old.review(&source, &key)).await?;
         let (gateway, mut changes) = reviewed.map_err(|diagnostics| rejection_error(&diagnostics))?;
-        if changes.iter().any(|change| change.old.is_some()) {
+        if !changes.is_empty() {
             let stored = |revision| Some(backend.config_source(Some(revision)).ok()?.source);
             let older: Vec<_> = (1..previous).rev().map_while(stored).collect();
             let (key, old) = (backend.fingerprint_key(), current.clone());

@@ -11,9 +11,19 @@ use crate::config::{ConfigStore, blocking};
 /// The most peers, networks and changes of access that the notices list.
 const LISTED_MAX: usize = 10;
 
-/// Returns true if `changes` remove or replace a setting of the revision in force.
+/// Returns true if `changes` remove or replace a setting of the revision in force, or undo a removal.
 pub fn discards_settings(changes: &[ConfigChange]) -> bool {
-    changes.iter().any(|change| change.old.is_some())
+    changes.iter().any(|change| change.old.is_some() || change.undoes.is_some())
+}
+
+/// Returns a notice of the keys that get an earlier value again, such as the secret of a removed user.
+pub(crate) fn restored(changes: &[ConfigChange]) -> Option<String> {
+    let restoring = changes.iter().filter(|change| change.undoes.is_some() && change.new.is_some());
+    let keys: Vec<String> = restoring.map(|change| change.key.clone()).collect();
+    (!keys.is_empty()).then(|| {
+        let keys = abridged(&keys, LISTED_MAX, ", ");
+        format!("this brings back what a later revision had removed or replaced: {keys}")
+    })
 }
 
 /// Returns a notice of who gains access, if anyone does.
