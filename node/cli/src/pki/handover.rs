@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
 
-use node_api::ClusterCertificates;
 use node_api::error::UserError;
+use node_api::text::abridged;
+use node_api::{CertificateKind, ClusterCertificates};
 use node_control::call;
 use node_pki::directory::{self, Directory, IN_CLUSTER, RECORDS};
 use node_pki::{files, record};
@@ -21,6 +22,8 @@ use crate::Context;
 
 /// The records in one call, well within the limits of a request.
 const RECORDS_PER_CALL: usize = 10_000;
+/// The most users that the warning of a late handover names.
+const NAMES_LISTED_MAX: usize = 100;
 
 /// Hands over the records in `dir`, which holds the key of a revision that is about to be applied. They go first, so that a
 /// certificate that was revoked in the directory is never accepted. Hold the result until the revision is committed: it keeps
@@ -47,7 +50,7 @@ pub(super) fn to_cluster(
     records: &[IssuedCertificate],
     context: &Context,
 ) -> Result<(), UserError> {
-    let known = list(None, false, context)?.certificates;
+    let ClusterCertificates { certificates: known, issuer, .. } = list(None, false, context)?;
     let is_revoked: BTreeMap<&str, bool> =
         known.iter().map(|it| (it.serial.as_str(), it.revoked_at.is_some())).collect();
     let mut missing: Vec<_> = records.iter().map(record::to_json).collect();
@@ -56,6 +59,15 @@ pub(super) fn to_cluster(
     });
     for part in missing.chunks(RECORDS_PER_CALL) {
         context.slow_call(call::RecordCertificates { certificates: part.to_vec() }, TIMEOUT)?;
+    }
+    let valid = missing.iter().filter(|it| it.revoked_at.is_none() && it.kind == CertificateKind::User);
+    let names: Vec<String> = valid.map(|it| it.name.clone()).collect();
+    if issuer.is_some() && !names.is_empty() {
+        context.out.warn(&format!(
+            "warning: the cluster had no record of the certificates of {}; if you have removed or revoked \
+             one of these users, run `pontoon pki revoke NAME`",
+            abridged(&names, NAMES_LISTED_MAX, ", ")
+        ));
     }
     if !files::exists(&dir.join(IN_CLUSTER))
         && let Some(cluster) = context.call(call::Status)?.cluster

@@ -107,7 +107,7 @@ impl Store {
         if listed.authority.is_none() && listed.certificates.is_empty() {
             let why =
                 format!("no entry of the cluster's [authorities] has a key, and ./{DEFAULT_DIR} has none");
-            return Err(with_hint(UserError::not_found("there is no CA").why(why)));
+            return Err(with_hint(UserError::not_found("found no CA that can issue or revoke").why(why)));
         }
         warn_of_missing_records(&listed, context);
         let records = listed.certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();

@@ -1,9 +1,6 @@
 //! `pontoon pki` in the daemon: issues from the authority that has a `key`, and keeps the replicated records.
 
-use std::collections::BTreeSet;
-
 use crypto::certificate::IssuerId;
-use ipsec::record::IkeRecord;
 use node_api::error::UserError;
 use node_api::{CertificateRequest, ClusterCertificates};
 use node_control::config::{ConfigStore as _, blocking};
@@ -13,10 +10,11 @@ use node_pki::{Authority, Issued, record};
 use raft::ProposeError;
 use raft::blocking::run_blocking;
 use raft::state::limits::{CERTIFICATES_MAX, CERTIFICATES_PER_COMMAND_MAX};
-use raft::state::{Command, IssuedCertificate, RecordCertificates, Refusal, State};
+use raft::state::{Command, IssuedCertificate, RecordCertificates, Refusal};
 
 use crate::cluster::propose::proposal_error;
 use crate::daemon::Daemon;
+use crate::revocation::unrecorded::Unrecorded;
 
 impl Handle<call::ListCertificates> for Daemon {
     async fn handle(&self, call: call::ListCertificates) -> ControlResult<ListReply> {
@@ -32,7 +30,7 @@ impl Handle<call::ListCertificates> for Daemon {
         records.sort_by_key(|record| record.issued_at);
         let ca = gateway.issuing_ca.as_deref();
         let (issuer, tunnels) = (ca.map(|ca| ca.id), state.clone());
-        let unrecorded = blocking(move || issuer.map(|it| unrecorded_peers(&tunnels, it))).await?;
+        let unrecorded = blocking(move || issuer.map(|it| Unrecorded::find(&tunnels, it).peers())).await?;
         let listed = ClusterCertificates {
             authority: ca.map(|ca| ca.authority.clone()),
             issuer: ca.map(|ca| ca.id).map(|IssuerId(id)| hex::encode(id)),
@@ -118,13 +116,4 @@ impl Daemon {
         self.gateway.clone().follow_off_runtime(state).await;
         Ok(())
     }
-}
-
-/// Returns the connected peers whose certificates are from `issuer`, and that no command can revoke or suspend.
-fn unrecorded_peers(state: &State, issuer: IssuerId) -> Vec<String> {
-    let issuer_of = |record: &IkeRecord| Some(record.certified.as_ref()?.links.first()?.issuer);
-    let records = state
-        .records()
-        .filter(|it| issuer_of(it) == Some(issuer) && state.certificates().of_sa(it).is_none());
-    Vec::from_iter(records.map(|it| it.peer_id.to_string()).collect::<BTreeSet<_>>())
 }

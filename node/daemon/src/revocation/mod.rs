@@ -18,6 +18,7 @@ mod ocsp_query;
 pub mod share;
 mod sources;
 mod tunnels;
+pub(crate) mod unrecorded;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -99,10 +100,12 @@ pub async fn run(
 ) {
     let cluster = member.wait().await;
     let followed = cluster.clone();
+    let unrecorded = unrecorded::watch(cluster.clone(), gateway.clone(), observe.clone());
     let updater = Updater::new(rpc, gateway.clone(), observe, cluster_clock, move || View::of(&cluster));
     let updated = updater.shared.updated.clone();
     tokio::select! {
         () = updater.run() => {}
+        () = unrecorded => {}
         () = tunnels::follow_records(followed, gateway.clone(), updated.clone()) => {}
         () = tunnels::recheck_certificates(routes, gateway, updated) => {}
     }

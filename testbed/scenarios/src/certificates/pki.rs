@@ -132,7 +132,26 @@ fn handover(env: &TestEnv) -> Result {
     let count = "openssl crl -noout -text -in pki/ca.crl | grep -c 'Serial Number' | sed s/^/revoked=/";
     expect_script(&cluster, edge, count, 0, &["revoked=2"])?;
     cluster.stop(edge)?;
-    expect_script(&cluster, edge, "pontoon pki issue carol", 0, &["the CA in the directory"]).map(drop)
+    expect_script(&cluster, edge, "pontoon pki issue carol", 0, &["the CA in the directory"])?;
+    cluster.restart_and_wait(edge)?;
+    check_late_handover(&cluster, edge, &dir)
+}
+
+/// A rollback gives the cluster the key, but not the record of `carol`, whom the directory has issued a certificate.
+fn check_late_handover(cluster: &Cluster, edge: Edge, dir: &str) -> Result {
+    let expect = |script: &str, parts: &[&str]| expect_script(cluster, edge, script, 0, parts);
+    expect("pontoon config rollback 2", &["pki list --dir DIR"])?;
+    let read = |name: &str| std::fs::read_to_string(format!("{dir}/{name}")).context(name);
+    let own = Some(Issued { certificate: read("carol.pem")?, key: read("carol.key")? });
+    let client = cluster.start_client(&Settings::default())?;
+    client.load(&Connection { own, ca: Some(read("ca.pem")?), ..Connection::client("carol") })?;
+    client.initiate("carol")?;
+    cluster.node(edge).wait_health("certificates-unrecorded", Some("carol"), TIMEOUT)?;
+    expect("pontoon user add carol --generate; pontoon user remove carol", &["has not handed over"])?;
+    expect("pontoon pki list --dir pki", &["had no record of the certificates of carol"])?;
+    cluster.node(edge).wait_health("certificates-unrecorded", None, TIMEOUT)?;
+    expect("pontoon pki revoke carol", &[])?;
+    wait_no_sas(&client, cluster.node(edge), CLOSE_TIMEOUT)
 }
 
 /// Adds a CA without `key` to `base`. Only its CRL file has its revocations, so a rollback must not drop that file.

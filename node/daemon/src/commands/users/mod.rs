@@ -233,7 +233,7 @@ fn notices(
         });
     }
     if user.is_none_or(|user| user.end().is_some()) {
-        notices.extend(other_ways_in(gateway, name));
+        notices.extend(other_ways_in(gateway, state, name));
     }
     if user.is_none_or(|user| !user.is_active(now)) {
         let others = state.records_of_peer(&identity).filter(|record| record.phase == Phase::Established);
