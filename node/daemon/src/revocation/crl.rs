@@ -66,7 +66,9 @@ pub(super) fn settle(shared: &Shared, waiting: &mut Vec<Request>) {
     waiting.retain(|request| {
         let mut is_promising = false;
         for url in needed_urls(shared, &request.missing) {
-            is_promising |= sources.crl(&url).is_some_and(|row| demand(&mut row.requests));
+            let Some(row) = sources.crl(&url) else { continue };
+            row.requests.is_only_source |= request.missing.certificate.ocsp_urls.is_empty();
+            is_promising |= demand(&mut row.requests);
         }
         is_promising && !request.settled.is_closed()
     });

@@ -126,7 +126,8 @@ impl Authority<'_> {
         let failures = Vec::from_iter(responders.iter().filter(|_| !has_answer).filter_map(describe));
         let has_responder = !responders.is_empty() && failures.is_empty();
         // Some certificates may name only a CRL, so a responder that others name does not replace one that is in use.
-        if has_responder && !self.has_crl_key && (lists.is_empty() || working.any(|row| row.is_configured)) {
+        let uses_crl = !lists.is_empty() || self.urls.iter().any(|(_, row)| row.requests.is_only_source);
+        if has_responder && !self.has_crl_key && (!uses_crl || working.any(|row| row.is_configured)) {
             return;
         }
         let mut missing = self.failed_urls(&signers, &lists, cache);

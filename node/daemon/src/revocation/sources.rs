@@ -69,6 +69,8 @@ pub(super) struct Requests {
     pub finished_at: Option<Instant>,
     /// Whether the next download starts at once, whatever the node's rank and the retry delay.
     pub is_demanded: bool,
+    /// Whether a login has needed it for a certificate that names no responder.
+    pub is_only_source: bool,
 }
 
 #[derive(Clone)]
@@ -211,6 +213,7 @@ impl Requests {
             started_at: None,
             finished_at: None,
             is_demanded: false,
+            is_only_source: false,
         }
     }
 
