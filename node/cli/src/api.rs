@@ -47,7 +47,10 @@ pub enum TokenCommand {
 pub fn execute(command: ApiCommand, context: &Context) -> Result<Exit, UserError> {
     match command {
         ApiCommand::Token(TokenCommand::Create { name, role, ttl }) => {
-            let created = context.call(call::CreateApiToken { name, role, ttl_ms: node_api::millis(ttl) })?;
+            let created = context.slow_call(
+                call::CreateApiToken { name, role, ttl_ms: node_api::millis(ttl) },
+                crate::SECRET_TIMEOUT,
+            )?;
             // On stderr, so that stdout can be redirected to the token's file.
             if context.out.format == Format::Table && !context.out.quiet {
                 let (until, name) = (time::local(&created.expires_at), shell_quoted(&created.name));

@@ -66,7 +66,8 @@ pub struct JoinArgs {
 
 pub fn token(Token::Create(args): Token, context: &Context) -> Result<Exit, UserError> {
     let ttl_ms = node_api::millis(args.ttl);
-    let created = context.call(call::CreateToken { ttl_ms, uses: args.uses, role: args.role })?;
+    let created = context
+        .slow_call(call::CreateToken { ttl_ms, uses: args.uses, role: args.role }, crate::SECRET_TIMEOUT)?;
     // The token alone on stdout, for scripts.
     context.out.document(
         &created,

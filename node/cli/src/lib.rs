@@ -128,7 +128,7 @@ pub struct Global {
     #[arg(hide_possible_values = true)]
     pub output: Format,
     /// Time limit for each reply from the daemon, or for all of `wait` [default: 5s; config apply, diff, rollback: 2m; wait:
-    /// 30s; recover, backup, restore, config export, terminate without an SPI: 60s]
+    /// 30s; recover, backup, restore, config export, terminate without an SPI, commands that generate a secret: 60s]
     #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
     pub timeout: Option<Duration>,
     /// Print only results
@@ -247,6 +247,9 @@ pub struct Context {
     pub out: Output,
     pub entries: EntryPoints,
 }
+
+/// The default timeout of a change whose reply has the only copy of a secret. The change is committed even if the CLI gives up.
+const SECRET_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Context {
     /// Returns the timeout for one reply from the daemon.

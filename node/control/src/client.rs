@@ -126,7 +126,11 @@ impl Socket {
         line.push(b'\n');
         // The request may contain configuration secrets.
         let line = Secret::from(line);
-        self.stream.get_mut().write_all(line.as_bytes()).map_err(|error| self.connection_error(&error))
+        match self.stream.get_mut().write_all(line.as_bytes()) {
+            // The daemon may have replied with a refusal before it closed the connection.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            written => written.map_err(|error| self.connection_error(&error)),
+        }
     }
 
     fn receive(&mut self, deadline: Option<Instant>) -> Result<Vec<u8>, UserError> {

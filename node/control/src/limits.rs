@@ -14,9 +14,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(600);
 const RESERVED_SLOTS: usize = 8;
 
 /// The JSON objects and values in a request. Parsed, they take up to 700 and 100 bytes each, however short their text is.
-/// The largest import of users has 20,000 objects.
+/// The largest import of users has 20,000 objects and 410,000 values.
 const OBJECTS_MAX: usize = 32_000;
-const VALUES_MAX: usize = 1_000_000;
+const VALUES_MAX: usize = 500_000;
 
 /// Returns the time after which `call` ends with `deadline_error`.
 pub(crate) fn timeout_of(call: &Call) -> Duration {

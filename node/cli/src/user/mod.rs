@@ -150,9 +150,14 @@ fn set(
     let password_hash = hash.map(|hash| HexSecret(Secret::from_slice(hash.as_bytes())));
     let request =
         call::ChangeUser { action, name: name.to_string(), password_hash, addresses, settings, accept_risk };
-    let changed = context.call(request).map_err(|error| match error.exit == Exit::TimedOut && generate {
-        true => error.hint("pontoon user passwd NAME --generate   (the generated password was not printed)"),
-        false => explain_unknown(error),
+    let timeout = if generate { crate::SECRET_TIMEOUT } else { context.timeout() };
+    let changed = context.slow_call(request, timeout).map_err(|error| {
+        match error.exit == Exit::TimedOut && generate {
+            true => {
+                error.hint("pontoon user passwd NAME --generate   (the generated password was not printed)")
+            }
+            false => explain_unknown(error),
+        }
     })?;
     Ok(UserChanged { password: generated, ..changed })
 }

@@ -60,7 +60,7 @@ pub(super) async fn serve(
         let error = UserError::usage("the API takes no query parameters").hint("POST the arguments as JSON");
         return failure(StatusCode::BAD_REQUEST, &error);
     }
-    let work = Box::pin(execute(backend, caller, row, body, slot));
+    let work = Box::pin(execute(backend, caller, row, body, slot.clone()));
     // A disconnect cancels a read, but a change runs to completion.
     let result = if reads {
         work.await
@@ -139,6 +139,8 @@ async fn execute(
         body.ok_or_else(|| UserError::usage(format!("the request is incomplete, or exceeds {limit} bytes")))?;
     let call = run_blocking(move || decode(&row.path(), &body)).await.map_err(internal)??;
     limits::check_room(&call, &slot)?;
+    // The request keeps the slot until its caller leaves. A change then continues without one.
+    drop(slot);
     let response: crate::Response = match (call, &caller) {
         (Call::Whoami, Caller::Token { token, .. }) => Box::new(token.clone()),
         (Call::Sas { peer }, _) => Box::new(all_sas(&*backend, peer).await?),

@@ -56,6 +56,9 @@ async fn connection_beyond_limit_gets_error() {
     }
     let answer = daemon.raw(b"").await;
     assert!(answer.contains("more than 64 concurrent commands"), "{answer}");
+    // The daemon closes the connection before this request is written.
+    let refusal = daemon.call(call::SimilarPeers { peer: "a".repeat(1 << 20) }).await.unwrap_err();
+    assert!(refusal.what.contains("more than 64 concurrent commands"), "{refusal}");
     drop(held);
     for _ in 0..100 {
         if daemon.raw(b"{\"v\":1,\"call\":\"members\"}\n").await.contains("\"ok\"") {

@@ -10,13 +10,14 @@ use ipsec::types::Segment;
 use node_api::error::UserError;
 use node_control::{Backend as _, Call, ControlResult, Request};
 use raft::state::NodeId;
+use raft::transport::LinkError;
 use serde_json::Value;
 
 use crate::cluster::method;
 use crate::daemon::Daemon;
 use crate::proto::{ForwardRequest, ForwardResponse};
 
-/// The CLI times out earlier; the command keeps running.
+/// By default, the CLI times out earlier; the command keeps running.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Daemon {
@@ -27,7 +28,14 @@ impl Daemon {
         };
         let call = serde_json::to_vec::<Call>(&request.into()).map_err(|error| failed(error.to_string()))?;
         let response = self.rpc.call(owner, method::COMMAND, &ForwardRequest { call }, FORWARD_TIMEOUT).await;
-        let answer = response.map_err(|error| failed(error.to_string()))?.result;
+        let unanswered = |error: LinkError| match error {
+            LinkError::TimedOut => {
+                UserError::timed_out("the owning node has not finished the command, and continues it")
+                    .hint("pontoon sas")
+            }
+            other => failed(other.to_string()),
+        };
+        let answer = response.map_err(unanswered)?.result;
         serde_json::from_slice(&answer).map_err(|error| failed(error.to_string()))?
     }
 

@@ -53,7 +53,11 @@ impl Handle<call::RecordCertificates> for Daemon {
     async fn handle(&self, call: call::RecordCertificates) -> ControlResult<RecordReply> {
         let call::RecordCertificates { certificates } = call;
         let records = certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();
-        self.record_certificates(&records.map_err(UserError::usage)?).await?;
+        let records = records.map_err(UserError::usage)?;
+        self.record_certificates(&records).await?;
+        if records.iter().any(|it| it.revoked_at.is_some()) {
+            self.confirm_revocation().await?;
+        }
         Ok(RecordReply::Recorded)
     }
 }
@@ -108,6 +112,20 @@ impl Daemon {
             }
         }
         Ok(())
+    }
+
+    /// Fails if a node carries tunnels without the revocations that this one has applied.
+    async fn confirm_revocation(&self) -> ControlResult<()> {
+        let index = self.member()?.state().applied();
+        let unanswered = self.confirm_applied(index).await;
+        let late = unanswered.iter().filter(|it| it.still_serving);
+        let late: Vec<String> = late.map(|it| format!("{}: {}", it.node, it.why)).collect();
+        if late.is_empty() {
+            return Ok(());
+        }
+        Err(UserError::timed_out("the revocation is committed, but not yet in force on all nodes")
+            .why(late.join("\n"))
+            .hint("pontoon status"))
     }
 
     async fn catch_up_with_configuration(&self) -> ControlResult<()> {
