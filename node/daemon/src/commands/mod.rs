@@ -4,6 +4,7 @@
 //! A command that involves other nodes also has a `serve_…` method for their side, which `daemon` calls at start-up.
 
 mod access;
+mod addresses;
 mod api_certificate;
 mod api_tokens;
 mod applied;
@@ -129,7 +130,8 @@ impl Handle<call::Status> for Daemon {
     async fn handle(&self, _: call::Status) -> ControlResult<api::Status> {
         let wanted = StatsRequest { digest: true, ..StatsRequest::default() };
         // This fails only if the node is not a member.
-        Ok(self.status_from(self.overview(wanted).await.ok().as_ref()))
+        let (overview, addresses) = tokio::join!(self.overview(wanted), self.gateway_addresses());
+        Ok(self.status_from(overview.ok().as_ref(), addresses))
     }
 }
 
@@ -165,15 +167,19 @@ impl Daemon {
     }
 
     /// Builds the status document. There is no overview before `init` or `join`.
-    fn status_from(&self, overview: Option<&Overview>) -> api::Status {
+    fn status_from(
+        &self,
+        overview: Option<&Overview>,
+        addresses: addresses::ServiceAddresses,
+    ) -> api::Status {
         api::Status {
             node: self.config.name.clone(),
             cluster: overview.and(self.cluster()).map(|cluster| cluster.identity().cluster_name.clone()),
             leader: overview.and_then(Overview::leader),
             quorum: overview.map(Overview::quorum).unwrap_or_default(),
             nodes: overview.map(Overview::nodes).unwrap_or_default(),
-            service_addresses: self.service_addresses(),
-            outside_addresses: self.config.outside_addresses().iter().map(|address| address.ip).collect(),
+            service_addresses: addresses.all,
+            outside_addresses: addresses.outside,
             config_revision: overview.and_then(|it| it.state.configuration()).map_or(0, |it| it.revision),
             redirects: overview.map(|it| redirect::rules(&it.state)).unwrap_or_default(),
             last_handover: last_handover(&self.observe),

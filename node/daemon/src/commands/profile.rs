@@ -27,7 +27,11 @@ impl Handle<call::Profile> for Daemon {
         let managed = state.users().get(&UserName::of_login(user.as_bytes()));
         let is_inactive = managed.is_some_and(|it| !it.is_active(self.clock.utc()));
         let has_fixed_address = managed.is_some_and(|it| !it.addresses.is_empty());
-        let selected = gateway.clone();
+        let mut selected = gateway.clone();
+        if self.config.is_witness() {
+            let addresses = self.gateway_addresses().await.outside;
+            selected = Arc::new(Gateway { addresses, ..Arc::unwrap_or_clone(selected) });
+        }
         let mut profile = blocking(move || derive(&request, &selected, &state)).await??;
         if profile.needs_certificate() {
             let connection = profile.connection();

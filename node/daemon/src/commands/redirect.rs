@@ -8,13 +8,11 @@ use node_api::error::UserError;
 use node_api::{SaSelection, redirect as api};
 use node_control::config::ConfigStore as _;
 use node_control::{ControlResult, Handle, call};
-use raft::Cluster;
 use raft::blocking::run_blocking;
 use raft::state::limits::{REDIRECT_RULES_MAX, REDIRECT_SCOPE_LEN_MAX};
 use raft::state::{Command, PeerText, Redirect, RedirectScope, State};
 
 use crate::cluster::propose::propose;
-use crate::cluster::stats::{self, NodeStats, StatsRequest};
 use crate::daemon::Daemon;
 
 impl Handle<call::Redirect> for Daemon {
@@ -25,7 +23,7 @@ impl Handle<call::Redirect> for Daemon {
                 .hint("pontoon upgrade"));
         }
         let cluster = self.member()?;
-        let own = self.cluster_addresses(&cluster).await;
+        let own = self.cluster_addresses().await;
         // Peers begin to leave with the commit, so they are counted in the state before it.
         let before = cluster.state();
         let command = match &rule {
@@ -51,17 +49,6 @@ impl Handle<call::Redirect> for Daemon {
 }
 
 impl Daemon {
-    /// Returns the addresses at which peers reach any gateway. A witness has none of its own, so all members are asked.
-    async fn cluster_addresses(&self, cluster: &Cluster) -> Vec<IpAddr> {
-        let wanted = StatsRequest { host: true, ..StatsRequest::default() };
-        let nodes = stats::gather(cluster, &self.rpc, &wanted, stats::RPC_TIMEOUT).await;
-        let hosts = nodes.values().filter_map(NodeStats::host);
-        let mut addresses = self.service_addresses();
-        addresses.extend(hosts.flat_map(|host| [host.outside, host.inside].concat()).map(|(ip, _)| ip));
-        addresses.extend(cluster.state().members().iter().flat_map(|member| member.public.iter().copied()));
-        addresses
-    }
-
     fn check_redirect(&self, rule: &api::Redirect, state: &State, own: &[IpAddr]) -> ControlResult<Redirect> {
         let invalid =
             || UserError::usage(format!("{:?} is neither a unicast address nor a DNS name", rule.to));

@@ -126,6 +126,9 @@ fn commands(env: &TestEnv) -> Result {
     let drained = node.json(&["drain"])?;
     ensure!(drained["segments"] == 0 && drained["safe_to_stop"] == true, "drain printed {drained}");
     expect_exit(node, &["redirect", "--to", &SERVICE.to_string()], USAGE, "an address of this cluster")?;
+    // The sides of an ipsec.conf depend on these.
+    let addresses = |node: &Pontoon| node.json(&["status"]).map(|it| it["outside_addresses"].clone());
+    ensure!(addresses(node)? == addresses(cluster.node(first))?, "the witness has other addresses");
     expect_exit(node, &["segments", "move", "7", "edge-3"], 1, "is a witness")?;
 
     cluster.leave(second)?;

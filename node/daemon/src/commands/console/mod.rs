@@ -54,7 +54,7 @@ impl ConsoleBackend for Daemon {
 impl Daemon {
     async fn gather_snapshot(&self) -> ControlResult<api::Snapshot> {
         let Some(cluster) = self.cluster() else {
-            let status = self.status_from(None);
+            let status = self.status_from(None, self.gateway_addresses().await);
             let health = api::NodeHealth { node: status.node.clone(), codes: Some(status.health.clone()) };
             return Ok(api::Snapshot {
                 headline: api::headline(&status),
@@ -68,13 +68,14 @@ impl Daemon {
         let requests =
             cluster.state().members().iter().map(|it| (it.id, ConsoleRequest::default())).collect();
         // Unlike `status`, this asks for no digest, which may read every SA.
-        let (overview, load, reports) = tokio::join!(
+        let (overview, addresses, load, reports) = tokio::join!(
             self.overview(StatsRequest::default()),
+            self.gateway_addresses(),
             ClusterLoad::gather(&cluster, &self.rpc),
             self.console_reports(requests)
         );
         let overview = overview?;
-        let status = self.status_from(Some(&overview));
+        let status = self.status_from(Some(&overview), addresses);
         let health = |node: &api::NodeStatus| api::NodeHealth {
             node: node.name.clone(),
             codes: reports
