@@ -22,7 +22,7 @@ use super::Compiler;
 use super::peer_keys::policy_oid;
 use crate::crl_cache::local_time_s;
 use crate::diagnostic::Code;
-use crate::expiry::Expiry;
+use crate::expiry::{Expiry, needed_of};
 use crate::model::{Located, values};
 use crate::notes::Notes;
 use crate::reader::Reader;
@@ -360,7 +360,9 @@ impl<'a> Compiler<'a> {
             self.notes.error(Code::File, &cert.span, text);
             return None;
         }
-        credential.chain.iter().for_each(|certificate| self.check_validity(certificate, &cert, true));
+        for certificate in needed_of(&credential.chain, self.context.now_s.unwrap_or_default()) {
+            self.check_validity(certificate, &cert, true);
+        }
         let own = credential.certificate();
         let (identity, text) = (self.certified_identity(id?, own), id?.unwrap_or_default());
         if !identity.is_named_by(own) {
