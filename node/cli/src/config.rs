@@ -1,22 +1,23 @@
 //! `pontoon config`: the replicated gateway configuration. `apply` and `diff` read the file and the files that it
 //! references in the CLI process; the daemon receives only their contents.
 
+use std::cell::Cell;
 use std::cmp::Reverse;
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
-use ipsec::policy::Dialect;
+use ipsec::policy::{Dialect, Gateway};
 use node_api::error::{Exit, UserError};
-use node_api::output::{Rows, agreeing, counted, or_dash};
+use node_api::output::{Format, Rows, agreeing, counted, or_dash};
 use node_api::{
     ConfigApplied, ConfigChange, ConfigDiff, ConfigHistory, ConfigImpact, ConfigOrigin, ConfigRevision,
     ConfigShown, FileShown, Timing, rows,
 };
 use node_config::GatewaySource;
 use node_control::call;
-use node_control::config::{discards_settings, is_revision_conflict};
+use node_control::config::{discards_settings, is_revision_conflict, revision_conflict};
 
 use super::pki::handover;
 use super::setup::questions::Questions;
@@ -93,7 +94,7 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
         }
         ConfigCommand::Diff { file } => {
             let (source, _) = load(&file, context)?;
-            let diff = context.slow_call(call::ConfigDiff { source: source.into() }, CHANGE_TIMEOUT)?;
+            let diff = context.slow_call(diff_call(&source), CHANGE_TIMEOUT)?;
             context.finish(&diff, diff_text, |diff| change_rows(&diff.changes))
         }
         ConfigCommand::Apply { file, comment, base, if_revision } => {
@@ -101,10 +102,10 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
             if base.or(if_revision).is_none() && std::io::stdin().is_terminal() {
                 confirm_if_outdated(&source, context)?;
             }
-            let _lock = handover::before_apply(ca_dir.as_deref(), context)?;
             let call =
                 call::ConfigApply { source: source.into(), comment, if_revision: base.or(if_revision) };
-            match context.slow_call(call, CHANGE_TIMEOUT) {
+            let apply = || context.slow_call(call, CHANGE_TIMEOUT);
+            match handover::around_apply(ca_dir.as_deref(), context, apply) {
                 Err(error) if base.is_some() => Err(base_error(error)),
                 result => print_applied(&result?, context),
             }
@@ -126,7 +127,7 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
 
 /// Asks before a file that may be outdated undoes a later revision, or discards settings so that anyone gains access.
 fn confirm_if_outdated(source: &GatewaySource, context: &Context) -> Result<(), UserError> {
-    let diff = context.slow_call(call::ConfigDiff { source: source.clone().into() }, CHANGE_TIMEOUT)?;
+    let diff = context.slow_call(diff_call(source), CHANGE_TIMEOUT)?;
     let widens = discards_settings(&diff.changes) && diff.access.iter().any(|it| !it.gains.is_empty());
     let harm = match diff.changes.iter().filter_map(|change| change.undoes).min() {
         Some(revision) => format!("undoes changes that were made in revision {revision} or later"),
@@ -135,14 +136,27 @@ fn confirm_if_outdated(source: &GatewaySource, context: &Context) -> Result<(), 
     };
     let question = format!("{}This {harm}. Apply it? [y/N]", diff_text(&diff));
     let is_yes = |answer: &str| Ok(matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes"));
-    if Questions::new(Some(&mut std::io::stdin().lock())).offer(&question, is_yes)? == Some(true) {
-        return Ok(());
+    if Questions::new(Some(&mut std::io::stdin().lock())).offer(&question, is_yes)? != Some(true) {
+        return Err(UserError::new(Exit::Dangerous, "nothing was changed")
+            .hint("pontoon config edit   (starts from the revision in force)"));
     }
-    Err(UserError::new(Exit::Dangerous, "nothing was changed")
-        .hint("pontoon config edit   (starts from the revision in force)"))
+    // The answer holds only for the changes that were shown.
+    let current = context.call(call::Status)?.config_revision;
+    if current != diff.revision {
+        return Err(base_error(revision_conflict(current, diff.revision)));
+    }
+    Ok(())
+}
+
+pub fn diff_call(source: &GatewaySource) -> call::ConfigDiff {
+    call::ConfigDiff { source: source.clone().into(), has_base: false }
 }
 
 pub fn print_applied(applied: &ConfigApplied, context: &Context) -> Result<Exit, UserError> {
+    // The rows have no place for them.
+    if context.out.format == Format::Tsv && !applied.notices.is_empty() {
+        context.out.warn(&notes(&applied.notices));
+    }
     context.finish(applied, applied_text, |applied| change_rows(&applied.changes))
 }
 
@@ -167,10 +181,20 @@ pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, Option<Pat
     let of_cluster = dialect(context);
     // Errors in the file are reported even without a daemon.
     let dialect = *of_cluster.as_ref().unwrap_or(&Dialect::LATEST);
+    let lacks_addresses = Cell::new(false);
     let service = || {
-        context.call(call::Status).map(|it| (it.service_addresses, it.outside_addresses)).unwrap_or_default()
+        let Ok(status) = context.call(call::Status) else { return Default::default() };
+        lacks_addresses.set(status.witness && status.outside_addresses.is_empty());
+        (status.service_addresses, status.outside_addresses)
     };
     let mut loaded = GatewaySource::load_for(path, dialect, service)?;
+    if lacks_addresses.get() {
+        return Err(UserError::failed(
+            "this witness does not know the gateways' addresses; nothing was changed",
+        )
+        .why("they decide how strongSwan's files are read")
+        .hint("run the command on a gateway"));
+    }
     let report = &loaded.report;
     if report.has_errors() || !(context.out.quiet || report.diagnostics.is_empty()) {
         context.out.warn(&report.render(context.out.colour_errors));
@@ -189,14 +213,19 @@ pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, Option<Pat
     if loaded.gateway.as_ref().and_then(node_config::path_rules::rules_of).is_some() {
         // A daemon that would keep the lenient rules says so. One of an earlier release has no notices: it would store
         // the mark unannounced, and refuse peers after its upgrade.
-        let preview = call::ConfigDiff { source: loaded.source.clone().into() };
+        let preview = diff_call(&loaded.source);
         if !context.slow_call(preview, CHANGE_TIMEOUT)?.notices.is_empty() {
             loaded.source.mark_path_rules();
         }
     }
-    let ca = loaded.gateway.as_ref().and_then(|gateway| gateway.issuing_ca.as_ref());
-    let ca_dir = ca.and_then(|ca| Some(path.parent()?.join(&ca.key_file).parent()?.to_owned()));
+    let ca_dir = loaded.gateway.as_ref().and_then(|gateway| ca_dir(path, gateway));
     Ok((loaded.source, ca_dir))
+}
+
+/// Returns the directory with the key of the issuing CA, for the configuration in the file `path`.
+pub fn ca_dir(path: &Path, gateway: &Gateway) -> Option<PathBuf> {
+    let key = Path::new(".").join(path.parent()?).join(&gateway.issuing_ca.as_ref()?.key_file);
+    key.parent().map(Path::to_owned)
 }
 
 pub fn show(shown: &ConfigShown) -> String {

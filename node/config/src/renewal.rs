@@ -15,28 +15,44 @@ use crate::{Diagnostic, GatewaySource, compile_committed, rejection_error};
 
 impl GatewaySource {
     /// Puts the certificates and keys of the revision in force in place of those that they have replaced. `history` begins with
-    /// that revision, and goes back. Returns the names of the certificates' files. A certificate that does not fit is left out.
-    pub fn keep_renewed(&mut self, history: &[GatewaySource]) -> Vec<String> {
+    /// that revision, and goes back. If earlier revisions were dropped, `dropped_before_s` is the Unix time of its oldest.
+    /// Returns the names of the certificates' files. A certificate that does not fit is left out.
+    pub fn keep_renewed(&mut self, history: &[GatewaySource], dropped_before_s: Option<i64>) -> Vec<String> {
         let Some(current) = history.first() else { return Vec::new() };
-        let age = |chain: &Secret| history.iter().rposition(|it| it.files.values().any(|file| file == chain));
-        let is_full = history.len() >= raft_state::limits::HISTORY_MAX;
+        let age = |wanted: &Certificate| {
+            history.iter().rposition(|it| it.files.values().any(|file| leaf(file).as_ref() == Some(wanted)))
+        };
+        let was_replaced = |old: &Certificate, new: &Certificate| match age(old) {
+            // A certificate that was replaced long ago has left the history.
+            None => dropped_before_s.is_some_and(|at| old.valid.0 < at.min(new.valid.0)),
+            known => known > age(new),
+        };
         let (text, mut kept) = (self.toml.clone(), Vec::new());
         let (model, current_model) = (Table::parse(&text).0, Table::parse(&current.toml).0);
-        let in_force = credential_files(&current_model);
-        let in_force: BTreeMap<&str, [&str; 2]> =
-            in_force.iter().flat_map(|(files, names)| names.iter().map(|name| (*name, *files))).collect();
-        for ([chain_file, _], connections) in credential_files(&model) {
-            // The connection may have been renamed.
-            let same_file = || in_force.values().find(|[chain, _]| *chain == chain_file);
-            let Some(files) = in_force.get(connections[0]).or_else(same_file) else { continue };
-            let [Some(chain), Some(key)] = files.map(|name| current.files.get(name)) else { continue };
-            let Some(applied) = self.files.get(chain_file) else { continue };
-            let issued = |pem: &Secret| Some(Certificate::from_pem(pem.as_bytes()).ok()?.first()?.valid.0);
-            // A certificate that was replaced long ago has left the history.
-            let is_forgotten = is_full && age(applied).is_none() && issued(applied) < issued(chain);
-            if (age(applied) > age(chain) || is_forgotten)
-                && let Ok(renewed) = self.with_certificate(chain, key, Some(connections[0]))
-            {
+        let mut in_force = Vec::new();
+        for (files, names) in credential_files(&current_model) {
+            if let [Some(chain), Some(key)] = files.map(|name| current.files.get(name)) {
+                in_force.extend(leaf(chain).map(|leaf| (leaf, chain, key, names)));
+            }
+        }
+        let named = credential_files(&model);
+        let is_gone = |name: &&str| !named.values().any(|names| names.contains(name));
+        for (&[chain_file, _], connections) in &named {
+            let Some(applied) = self.files.get(chain_file).and_then(leaf) else { continue };
+            let mut candidates: Vec<_> =
+                in_force.iter().filter(|(.., names)| names.contains(&connections[0])).collect();
+            // The connection may have been renamed. Then its identity selects the certificate.
+            if candidates.is_empty() {
+                candidates.extend(in_force.iter().filter(|(.., names)| names.iter().any(is_gone)));
+            }
+            if candidates.iter().any(|(leaf, ..)| *leaf == applied) {
+                continue;
+            }
+            let renewed = candidates
+                .into_iter()
+                .filter(|(leaf, ..)| was_replaced(&applied, leaf))
+                .find_map(|(_, chain, key, _)| self.with_certificate(chain, key, Some(connections[0])).ok());
+            if let Some(renewed) = renewed {
                 *self = renewed;
                 kept.push(chain_file.to_owned());
             }
@@ -111,6 +127,11 @@ impl GatewaySource {
     }
 }
 
+/// Returns the first certificate of a PEM file.
+fn leaf(file: &Secret) -> Option<Certificate> {
+    Certificate::from_pem(file.as_bytes()).ok()?.into_iter().next()
+}
+
 /// Returns each pair of `local.cert` and `local.key`, with the connections that name it.
 fn credential_files<'t>(model: &'t Table<'_>) -> BTreeMap<[&'t str; 2], Vec<&'t str>> {
     let mut found = BTreeMap::<_, Vec<_>>::new();
@@ -160,9 +181,27 @@ mod tests {
             ("an unchanged file after a rollback", &old, vec![&old, &new, &old], &old),
         ] {
             let mut source = applied.clone();
-            let kept = source.keep_renewed(&Vec::from_iter(history.into_iter().cloned()));
+            let kept = source.keep_renewed(&Vec::from_iter(history.into_iter().cloned()), None);
             assert_eq!((&source, kept.len()), (expected, usize::from(applied != expected)), "{what}");
         }
+    }
+
+    #[test]
+    fn replaced_certificate_is_recognised_under_other_names_and_line_endings() {
+        let old = stored(&[["a", "gw.pem", "gw.key"]], "");
+        let files = with_all_files("").files;
+        let new = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
+        let mut applied = stored(&[["renamed", "old.pem", "old.key"]], "");
+        let crlf = String::from_utf8_lossy(old.files["gw.pem"].as_bytes()).replace('\n', "\r\n");
+        applied.files.insert("old.pem".to_owned(), Secret::from(crlf.into_bytes()));
+        applied.files.insert("old.key".to_owned(), old.files["gw.key"].clone());
+        let mut beside = stored(&[["a", "gw.pem", "gw.key"], ["legacy", "old.pem", "old.key"]], "");
+        beside.files = applied.files.clone();
+        beside.files.extend(["gw.pem", "gw.key"].map(|name| (name.to_owned(), files[name].clone())));
+        let history = [new, old];
+        assert!(beside.keep_renewed(&history, None).is_empty(), "a further connection is not a renamed one");
+        assert_eq!(applied.keep_renewed(&history, None), ["old.pem"]);
+        assert_eq!(applied.files["old.pem"], files["gw.pem"]);
     }
 
     #[test]

@@ -108,7 +108,12 @@ calls! {
         ClusterVersion -> u32, Viewer;
         /// Returns a revision, by default the newest, with fingerprints in place of its secrets.
         ConfigShow { revision: Option<u64> } -> api::ConfigShown, Admin;
-        ConfigDiff { source: WireSource } -> api::ConfigDiff, Admin;
+        /// Returns what `ConfigApply` would change; with `has_base`, if it is given `if_revision`.
+        ConfigDiff {
+            source: WireSource,
+            #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+            has_base: bool,
+        } -> api::ConfigDiff, Admin;
         /// Commits a new revision. Returns when all live nodes enforce it.
         ConfigApply { source: WireSource, comment: Option<String>, if_revision: Option<u64> } -> api::ConfigApplied,
             Admin, audit(comment);

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::backend::{Backend, ControlResult};
 use super::radius_restrictions::{self, Support};
 use super::wire::ExportContent;
-use crate::outdated::{gains, keep_renewed, restored};
+use crate::outdated::{gains, keep_renewed, undone};
 use crate::{Handle, call};
 
 pub use crate::outdated::discards_settings;
@@ -138,8 +138,8 @@ impl<B: ConfigStore> Handle<call::ConfigShow> for B {
 }
 
 impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
-    async fn handle(&self, call::ConfigDiff { source }: call::ConfigDiff) -> ControlResult<api::ConfigDiff> {
-        let (source, kept) = keep_renewed(self, with_path_rules(self, source.into())).await?;
+    async fn handle(&self, call: call::ConfigDiff) -> ControlResult<api::ConfigDiff> {
+        let (source, kept) = as_applied(self, call.source.into(), !call.has_base).await?;
         let Change { previous, changes, gateway, crls, .. } =
             Change::new(self, source, CrlRemoval::Allowed).await?;
         let api::ConfigPreview { impact, mut conflicts, mut notices } =
@@ -158,10 +158,7 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
         let caught_up = self.catch_up().await;
         // A source that names its base is no outdated file.
         let may_be_outdated = if_revision.is_none();
-        let source = with_path_rules(self, source.into());
-        let (mut source, mut notices) =
-            if may_be_outdated { keep_renewed(self, source).await? } else { (source, Vec::new()) };
-        radius_restrictions::mark(&mut source);
+        let (mut source, mut notices) = as_applied(self, source.into(), may_be_outdated).await?;
         let change = Change::new(self, source.clone(), CrlRemoval::Allowed).await?;
         caught_up?;
         radius_restrictions::unmark_if_unused(&mut source, &change.gateway);
@@ -171,7 +168,7 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
             return Err(revision_conflict(previous, wanted));
         }
         if may_be_outdated && discards_settings(&change.changes) {
-            notices.extend(restored(&change.changes));
+            notices.extend(undone(&change.changes));
             notices.extend(gains(&self.access_changes(change.gateway.clone()).await?));
         }
         let mut applied = if change.is_stored(&source).await? {
@@ -193,17 +190,19 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
         let change = Change::new(self, target.source.clone(), CrlRemoval::Refused).await?;
         // A revision that came after the check may have revoked a certificate.
         let checked = Some(change.previous);
-        let adds_key = |it: &api::ConfigChange| {
-            it.old.is_none() && it.key.starts_with("authorities.") && it.key.ends_with(".key")
-        };
-        let takes_over = change.changes.iter().any(adds_key);
-        let mut applied =
-            change.commit(self, |_| self.config_apply(target.source, None, None, checked)).await?;
-        applied.notices.extend(takes_over.then(|| {
-            "the cluster cannot revoke what the CA's directory has issued until you run `pontoon pki list --dir DIR`".to_owned()
-        }));
-        Ok(applied)
+        change.commit(self, |_| self.config_apply(target.source, None, None, checked)).await
     }
+}
+
+/// Returns `source` as `apply` stores it, and notices of how that differs from the file.
+async fn as_applied<B: ConfigStore>(
+    backend: &B,
+    source: GatewaySource,
+    may_be_outdated: bool,
+) -> ControlResult<(GatewaySource, Vec<String>)> {
+    let mut source = with_path_rules(backend, source);
+    radius_restrictions::mark(&mut source);
+    if may_be_outdated { keep_renewed(backend, source).await } else { Ok((source, Vec::new())) }
 }
 
 /// Marks `source` for the rules of RFC 5280, unless it has the text of a lenient revision in force. Then the client

@@ -16,14 +16,12 @@ pub fn discards_settings(changes: &[ConfigChange]) -> bool {
     changes.iter().any(|change| change.old.is_some() || change.undoes.is_some())
 }
 
-/// Returns a notice of the keys that get an earlier value again, such as the secret of a removed user.
-pub(crate) fn restored(changes: &[ConfigChange]) -> Option<String> {
-    let restoring = changes.iter().filter(|change| change.undoes.is_some() && change.new.is_some());
-    let keys: Vec<String> = restoring.map(|change| change.key.clone()).collect();
-    (!keys.is_empty()).then(|| {
-        let keys = abridged(&keys, LISTED_MAX, ", ");
-        format!("this brings back what a later revision had removed or replaced: {keys}")
-    })
+/// Returns a notice of the keys that return to an earlier state, such as the secret of a removed user, or a `crl` that goes.
+pub(crate) fn undone(changes: &[ConfigChange]) -> Option<String> {
+    let undoing = changes.iter().filter(|change| change.undoes.is_some());
+    let keys: Vec<String> = undoing.map(|change| change.key.clone()).collect();
+    (!keys.is_empty())
+        .then(|| format!("this undoes earlier changes of {}", abridged(&keys, LISTED_MAX, ", ")))
 }
 
 /// Returns a notice of who gains access, if anyone does.
@@ -43,14 +41,22 @@ pub(crate) async fn keep_renewed<B: ConfigStore>(
     if source.named_files().all(|(name, content)| current.source.files.get(name) == Some(content)) {
         return Ok((source, Vec::new()));
     }
-    let stored = |revision| Some(backend.config_source(Some(revision)).ok()?.source);
+    let stored = |revision| backend.config_source(Some(revision)).ok();
     let history: Vec<_> = (1..=current.about.revision).rev().map_while(stored).collect();
+    let oldest = history.last().map(|it| &it.about).filter(|it| it.revision > 1);
+    let dropped_before_s = oldest.and_then(|it| unix_time_s(&it.applied_at));
+    let history: Vec<_> = history.into_iter().map(|it| it.source).collect();
     blocking(move || {
         let notice = |file| format!(
-            "{file} was renewed since, and the renewed certificate stays; `pontoon config certificate` installs any other"
+            "{file} is older than the certificate in force, which stays; `--base` or `pontoon config certificate` installs it"
         );
-        let notices = source.keep_renewed(&history).into_iter().map(notice).collect();
+        let notices = source.keep_renewed(&history, dropped_before_s).into_iter().map(notice).collect();
         (source, notices)
     })
     .await
+}
+
+fn unix_time_s(rfc3339: &str) -> Option<i64> {
+    let since = humantime::parse_rfc3339(rfc3339).ok()?.duration_since(std::time::UNIX_EPOCH).ok()?;
+    since.as_secs().try_into().ok()
 }

@@ -134,8 +134,10 @@ async fn config_is_applied_shown_diffed_and_rolled_back() {
     assert_eq!(stale.what, "the current revision is 1, not 9; nothing was changed");
 
     let newer = CONFIG.replace("10.20.0.0/16", "10.21.0.0/16");
-    let diff =
-        daemon.call(call::ConfigDiff { source: source(&newer, "a secret of decent length") }).await.unwrap();
+    let diff = daemon
+        .call(call::ConfigDiff { source: source(&newer, "a secret of decent length"), has_base: false })
+        .await
+        .unwrap();
     assert_eq!(diff.revision, 1);
     let keys: Vec<_> = diff.changes.iter().map(|change| change.key.as_str()).collect();
     assert_eq!(keys, ["connections.branch.children.lan.remote_ts"]);

@@ -1,6 +1,6 @@
 //! A CA in a directory, which needs no daemon: its certificate, its key, its CRL and the records of what it has issued.
 //!
-//! While a cluster issues from the CA, only that cluster has all records. The file `in-cluster` then names it.
+//! Once a cluster has issued from the CA, only that cluster has all records. The file `in-cluster` then names it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -50,7 +50,7 @@ impl Directory {
         files::create_dir(path)?;
         let lock = lock(path)?;
         if let Some(found) =
-            [KEY, CERTIFICATE, CRL, RECORDS].iter().find(|name| files::exists(&path.join(name)))
+            [KEY, CERTIFICATE, CRL, RECORDS, IN_CLUSTER].iter().find(|name| files::exists(&path.join(name)))
         {
             return Err(UserError::failed(format!(
                 "{} exists; nothing was written",
@@ -95,14 +95,6 @@ impl Directory {
         self.records.push(issued.record.clone());
         self.save()?;
         Ok(issued)
-    }
-
-    /// Ends the handover, with the cluster's records of this CA.
-    pub fn take_back(&mut self, records: &[IssuedCertificate], now_s: u64) -> Result<(), UserError> {
-        self.record(records, now_s)?;
-        let marker = self.path.join(IN_CLUSTER);
-        self.cluster = None;
-        std::fs::remove_file(&marker).map_err(|error| files::write_error(&marker, &error))
     }
 
     /// Adds records and revocations, and writes a new CRL.

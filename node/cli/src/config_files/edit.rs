@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use super::directory;
 use super::export::{Revision, fetch};
 use crate::Context;
-use crate::config::{CHANGE_TIMEOUT, base_error, diff_text, load, print_applied};
+use crate::config::{CHANGE_TIMEOUT, base_error, diff_call, diff_text, load, print_applied};
 use crate::pki::handover;
 use crate::setup::questions::Questions;
 
@@ -77,7 +77,12 @@ fn apply(
         }
     };
     if is_terminal {
-        let diff = context.slow_call(call::ConfigDiff { source: source.clone().into() }, CHANGE_TIMEOUT)?;
+        let preview = call::ConfigDiff { has_base: true, ..diff_call(&source) };
+        let diff = match context.slow_call(preview, CHANGE_TIMEOUT) {
+            // A daemon of an older release does not know the argument.
+            Err(error) if error.exit == Exit::Usage => context.slow_call(diff_call(&source), CHANGE_TIMEOUT),
+            diff => diff,
+        }?;
         if diff.revision != base {
             return Err(base_error(revision_conflict(diff.revision, base)));
         }
@@ -85,9 +90,9 @@ fn apply(
             return Ok(None);
         }
     }
-    let _lock = handover::before_apply(ca_dir.as_deref(), context)?;
     let call = call::ConfigApply { source: source.into(), comment, if_revision: Some(base) };
-    context.slow_call(call, CHANGE_TIMEOUT).map(Some).map_err(base_error)
+    let apply = || context.slow_call(call, CHANGE_TIMEOUT);
+    handover::around_apply(ca_dir.as_deref(), context, apply).map(Some).map_err(base_error)
 }
 
 /// Creates the directory for the export, in memory if possible because it holds secrets.

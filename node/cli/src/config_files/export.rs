@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use node_api::error::{Exit, UserError};
 use node_api::{ConfigExported, rows};
-use node_config::GatewaySource;
+use node_config::{GatewaySource, examine};
 use node_control::call;
 use node_control::wire::ExportContent;
 
 use super::directory;
 use crate::Context;
+use crate::config::ca_dir;
+use crate::pki::handover;
 
 /// The default time limit of the reply, which carries every file.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -18,6 +20,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub fn export(dir: &Path, context: &Context) -> Result<Exit, UserError> {
     let Revision { revision, confirmed, source } = fetch(context, TIMEOUT)?;
     let (main, files) = directory::write(&source, dir)?;
+    // `pki` accepts the exported key as a CA's directory, which has no records.
+    let (gateway, _) = examine(&source.relocated().unwrap_or(source), 0);
+    if let Some(ca_dir) = gateway.and_then(|gateway| ca_dir(&main, &gateway)) {
+        handover::mark(&ca_dir, context);
+    }
     let done = ConfigExported { revision, confirmed, file: main.display().to_string(), files };
     context.finish(&done, text, |it| rows!(it => revision, confirmed, file, files = it.files.len()))
 }

@@ -1,10 +1,12 @@
-//! Moves the records of a CA between its directory and the cluster, so that one of them always has all.
+//! Hands the records of a CA over from its directory to the cluster, which from then on has all of them.
 //!
 //! ```text
-//!   directory ── a revision names its key ──> cluster ── no revision does, and `pki` uses the directory ──> directory
+//!   the directory has the records ── a revision names its key ──> the cluster has them, also if the key leaves it again
 //! ```
+//!
+//! A directory that was handed over is used only while its cluster answers, and records there whatever it issues or revokes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::Path;
 
@@ -25,34 +27,42 @@ const RECORDS_PER_CALL: usize = 10_000;
 /// The most users that the warning of a late handover names.
 const NAMES_LISTED_MAX: usize = 100;
 
-/// Hands over the records in `dir`, which holds the key of a revision that is about to be applied. They go first, so that a
-/// certificate that was revoked in the directory is never accepted. Hold the result until the revision is committed: it keeps
-/// `pki issue` out of the directory.
-pub fn before_apply(dir: Option<&Path>, context: &Context) -> Result<Option<File>, UserError> {
-    let Some(dir) = dir else { return Ok(None) };
-    if !files::exists(&dir.join(RECORDS)) {
-        if list(None, false, context)?.issuer.is_none() {
-            context.out.warn(&format!(
-                "note: there is no {RECORDS} beside the authority's key, so the cluster cannot revoke earlier certificates; \
-                 `pontoon pki list --dir DIR` gives it the records of a directory"
-            ));
-        }
-        return Ok(None);
+/// Runs `apply` for a revision whose CA has its key in `dir`. The records go first, so that a certificate that was revoked in
+/// the directory is never accepted.
+pub fn around_apply<T>(
+    dir: Option<&Path>,
+    context: &Context,
+    apply: impl FnOnce() -> Result<T, UserError>,
+) -> Result<T, UserError> {
+    let Some(dir) = dir else { return apply() };
+    let known = list(None, false, context)?;
+    let has_records = files::exists(&dir.join(RECORDS));
+    if !has_records && known.issuer.is_none() {
+        context.out.warn(&format!(
+            "note: there is no {RECORDS} beside the authority's key, so the cluster cannot revoke earlier certificates; \
+             `pontoon pki list --dir DIR` gives it the records of a directory"
+        ));
     }
-    let lock = directory::lock(dir)?;
-    to_cluster(dir, &directory::records(dir)?, context)?;
-    Ok(Some(lock))
+    // This keeps `pki issue` out of the directory.
+    let _lock: Option<File> =
+        (has_records || Directory::has_ca(dir)).then(|| directory::lock(dir)).transpose()?;
+    to_cluster(&directory::records(dir)?, &known, context)?;
+    let result = apply();
+    // After some errors, the revision is committed.
+    if result.is_ok() || list(None, false, context).is_ok_and(|now| now.issuer != known.issuer) {
+        mark(dir, context);
+    }
+    result
 }
 
-/// Gives the cluster the records and revocations that it lacks, and marks the directory.
+/// Gives the cluster the records and revocations that `known`, its whole list, lacks.
 pub(super) fn to_cluster(
-    dir: &Path,
     records: &[IssuedCertificate],
+    known: &ClusterCertificates,
     context: &Context,
 ) -> Result<(), UserError> {
-    let ClusterCertificates { certificates: known, issuer, .. } = list(None, false, context)?;
     let is_revoked: BTreeMap<&str, bool> =
-        known.iter().map(|it| (it.serial.as_str(), it.revoked_at.is_some())).collect();
+        known.certificates.iter().map(|it| (it.serial.as_str(), it.revoked_at.is_some())).collect();
     let mut missing: Vec<_> = records.iter().map(record::to_json).collect();
     missing.retain(|it| {
         is_revoked.get(it.serial.as_str()).is_none_or(|known| !known && it.revoked_at.is_some())
@@ -62,49 +72,56 @@ pub(super) fn to_cluster(
     }
     let valid = missing.iter().filter(|it| it.revoked_at.is_none() && it.kind == CertificateKind::User);
     let names: Vec<String> = valid.map(|it| it.name.clone()).collect();
-    if issuer.is_some() && !names.is_empty() {
+    let is_late = records.first().is_some_and(|it| has_ca(known, &hex::encode(it.issuer)));
+    if is_late && !names.is_empty() {
         context.out.warn(&format!(
             "warning: the cluster had no record of the certificates of {}; if you have removed or revoked \
              one of these users, run `pontoon pki revoke NAME`",
             abridged(&names, NAMES_LISTED_MAX, ", ")
         ));
     }
-    if !files::exists(&dir.join(IN_CLUSTER))
-        && let Some(cluster) = context.call(call::Status)?.cluster
-        && let Err(error) = directory::hand_over(dir, &cluster)
-    {
+    Ok(())
+}
+
+/// Returns whether the cluster issues from the CA with the ID `issuer`, or has records of it.
+pub(super) fn has_ca(known: &ClusterCertificates, issuer: &str) -> bool {
+    known.issuer.as_deref() == Some(issuer) || known.certificates.iter().any(|it| it.issuer == issuer)
+}
+
+/// Notes in `dir`, which has the key of the cluster's CA, that the cluster has the records, if `pki` can use that directory.
+pub fn mark(dir: &Path, context: &Context) {
+    if !Directory::has_ca(dir) || files::exists(&dir.join(IN_CLUSTER)) {
+        return;
+    }
+    let cluster = context.call(call::Status).map(|status| status.cluster.unwrap_or_default());
+    if let Err(error) = cluster.and_then(|cluster| directory::hand_over(dir, &cluster)) {
         context.out.warn(&format!(
-            "warning: {}; do not issue from that directory while no daemon answers",
-            error.what
+            "warning: {}; do not issue from {} while no daemon answers",
+            error.what,
+            dir.display()
         ));
     }
-    Ok(())
 }
 
-/// Copies the records back, if the directory was handed over. The cluster must have confirmed that it no longer issues from its CA.
-pub(super) fn to_directory(directory: &mut Directory, context: &Context) -> Result<(), UserError> {
-    if directory.cluster.is_none() {
-        return Ok(());
-    }
-    if context.call(call::Status)?.cluster != directory.cluster {
-        return Err(needs_cluster(directory, UserError::failed("this node is not a member of that cluster")));
-    }
-    directory.take_back(&records_of(directory, &list(None, true, context)?)?, now_s())?;
-    context.out.warn(&format!(
-        "note: the cluster no longer issues from the CA in {}, which has taken its records back",
-        directory.path.display()
-    ));
-    Ok(())
-}
-
-/// Returns those of the cluster's records that are of the CA in `directory`.
-pub(super) fn records_of(
-    directory: &Directory,
-    listed: &ClusterCertificates,
+/// Copies the cluster's records to a directory that signs for it, for its CRL and for renewals. Returns all of that CA.
+pub(super) fn to_directory(
+    directory: &mut Directory,
+    known: &ClusterCertificates,
 ) -> Result<Vec<IssuedCertificate>, UserError> {
     let issuer = hex::encode(directory.authority.id().0);
-    let own = listed.certificates.iter().filter(|it| it.issuer == issuer);
-    own.map(record::from_json).collect::<Result<_, _>>().map_err(UserError::failed)
+    let listed = known.certificates.iter().filter(|it| it.issuer == issuer);
+    let all: Vec<_> = listed.map(record::from_json).collect::<Result<_, _>>().map_err(UserError::failed)?;
+    // A renewal repeats the names of a record. A daemon that was never given the key must not choose them.
+    let is_trusted = |it: &&IssuedCertificate| directory.cluster.is_some() || it.revoked_at.is_some();
+    let own: BTreeSet<_> = directory.records.iter().map(|it| (&it.serial, it.revoked_at.is_some())).collect();
+    let is_new = |it: &&IssuedCertificate| {
+        !own.contains(&(&it.serial, true)) && !own.contains(&(&it.serial, it.revoked_at.is_some()))
+    };
+    let new: Vec<_> = all.iter().filter(is_trusted).filter(is_new).cloned().collect();
+    if !new.is_empty() {
+        directory.record(&new, now_s())?;
+    }
+    Ok(all)
 }
 
 /// Explains why a directory that was handed over does not serve in place of its cluster.
@@ -116,5 +133,5 @@ pub(super) fn needs_cluster(directory: &Directory, cause: UserError) -> UserErro
     )
     .why(cause.what)
     .hint("run the command on a running node of that cluster, or with --api")
-    .hint(format!("rm {path}/{IN_CLUSTER}   (only if the cluster is gone for good)"))
+    .hint(format!("rm {path}/{IN_CLUSTER}   (only if the cluster is gone, or the key has left it for good)"))
 }

@@ -268,10 +268,13 @@ fn revoke(
     chosen.iter_mut().for_each(|it| it.revoked_at = Some(at));
     store.revoke(&chosen, context)?;
     let text = |revoked: &Listed| {
-        let effect = match revoked.source.directory {
-            _ if revoked.certificates.is_empty() => return format!("{name} has nothing left to revoke\n"),
-            Some(_) => "next:  pontoon config apply   (no gateway knows of the revocation yet)",
-            None => "Their tunnels close within seconds.",
+        if revoked.certificates.is_empty() {
+            return format!("{name} has nothing left to revoke\n");
+        }
+        let effect = if store.is_in_cluster() {
+            "Their tunnels close within seconds."
+        } else {
+            "next:  pontoon config apply, with ca.crl in the authority's `crl`   (no gateway knows of the revocation yet)"
         };
         let table = rows(revoked).table();
         format!(

@@ -1,12 +1,12 @@
 //! Chooses where `pontoon pki` issues and keeps its records: in the cluster or in a directory.
 //!
-//! | directory | the cluster issues from | choice |
-//! |---|---|---|
-//! | has a CA | the same CA | the cluster, which first gets the directory's records |
-//! | has a CA | nothing | the directory, which first gets its records back |
-//! | has a CA | is not reachable | the directory, unless it was handed over |
-//! | has a CA | another CA | the directory if `--dir` names it, or else the cluster |
-//! | none | | the cluster |
+//! | directory | the cluster | signs | keeps the records |
+//! |---|---|---|---|
+//! | has a CA | has its key | the cluster | the cluster |
+//! | has a CA | has had its key | the directory | both |
+//! | has a CA | has never had a key, or is not reachable | the directory, unless it was handed over | the directory |
+//! | has a CA | has another key | as above if `--dir` names it, or else the cluster | |
+//! | none | | the cluster | the cluster |
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -50,12 +50,13 @@ pub struct Store {
 
 #[derive(Debug)]
 enum Backing {
-    Directory(Box<Directory>),
-    /// `dir` is a directory with the same CA.
-    Cluster {
-        authority: Option<String>,
-        dir: Option<PathBuf>,
+    Directory {
+        directory: Box<Directory>,
+        /// Whether the cluster keeps the records too.
+        is_shared: bool,
     },
+    /// `dir` is a directory with the same CA.
+    Cluster { authority: Option<String>, dir: Option<PathBuf> },
 }
 
 /// Says in a document which CA was used.
@@ -79,25 +80,32 @@ impl Store {
             (dir.is_some() || Directory::has_ca(path)).then(|| Directory::open(path)).transpose()?;
         let mut same_dir = None;
         if let Some(mut directory) = directory {
-            let listed = list_beside(&directory, name, context)?;
-            if listed.issuer == Some(hex::encode(directory.authority.id().0)) {
-                handover::to_cluster(&directory.path, &directory.records, context)?;
+            let known = list_beside(&directory, context)?;
+            let issuer = hex::encode(directory.authority.id().0);
+            if known.issuer.as_ref() == Some(&issuer) {
+                handover::to_cluster(&directory.records, &known, context)?;
+                handover::mark(&directory.path, context);
                 same_dir = Some(directory.path);
-            } else if listed.issuer.is_some() && dir.is_none() {
+            } else if known.issuer.is_some() && dir.is_none() {
                 context.out.warn(&format!(
                     "note: using the cluster's authority; add --dir {DEFAULT_DIR} for the other CA"
                 ));
             } else {
-                handover::to_directory(&mut directory, context)?;
-                // Earlier releases did not mark a handover. But a daemon must not choose the names of a renewal.
-                let others = if purpose == Purpose::Issue {
-                    Vec::new()
-                } else {
-                    handover::records_of(&directory, &listed)?
-                };
-                let mut records = directory::merged(&directory.records, &others);
+                if directory.cluster.is_some() && context.call(call::Status)?.cluster != directory.cluster {
+                    let cause = UserError::failed("this node is not a member of that cluster");
+                    return Err(handover::needs_cluster(&directory, cause));
+                }
+                // Earlier releases did not mark a handover.
+                let is_shared = directory.cluster.is_some() || handover::has_ca(&known, &issuer);
+                if is_shared {
+                    handover::to_cluster(&directory.records, &known, context)?;
+                }
+                let of_cluster = handover::to_directory(&mut directory, &known)?;
+                let others = if purpose == Purpose::Issue { &[][..] } else { &of_cluster };
+                let mut records = directory::merged(&directory.records, others);
                 records.retain(|it| name.is_none_or(|name| it.name.eq_ignore_ascii_case(name)));
-                return Ok(Store { backing: Backing::Directory(Box::new(directory)), records });
+                let backing = Backing::Directory { directory: Box::new(directory), is_shared };
+                return Ok(Store { backing, records });
             }
         }
         let with_hint =
@@ -117,17 +125,22 @@ impl Store {
 
     pub fn source(&self) -> Source {
         match &self.backing {
-            Backing::Directory(it) => {
-                Source { directory: Some(it.path.display().to_string()), authority: None }
+            Backing::Directory { directory, .. } => {
+                Source { directory: Some(directory.path.display().to_string()), authority: None }
             }
             Backing::Cluster { authority, .. } => Source { directory: None, authority: authority.clone() },
         }
     }
 
+    /// Returns whether the cluster keeps the records, and so enforces a revocation at once.
+    pub fn is_in_cluster(&self) -> bool {
+        !matches!(self.backing, Backing::Directory { is_shared: false, .. })
+    }
+
     /// Returns the default directory for new files.
     pub fn out_dir(&self) -> PathBuf {
         match &self.backing {
-            Backing::Directory(directory) => directory.path.clone(),
+            Backing::Directory { directory, .. } => directory.path.clone(),
             Backing::Cluster { dir, .. } => dir.clone().unwrap_or_else(|| PathBuf::from(".")),
         }
     }
@@ -151,8 +164,10 @@ impl Store {
     }
 
     pub fn issue(&mut self, request: &CertificateRequest, context: &Context) -> Result<Issued, UserError> {
-        if let Backing::Directory(directory) = &mut self.backing {
-            return directory.issue(request, now_s());
+        if let Backing::Directory { directory, .. } = &mut self.backing {
+            let issued = directory.issue(request, now_s())?;
+            self.record_in_cluster(std::slice::from_ref(&issued.record), context)?;
+            return Ok(issued);
         }
         let IssueReply::Issued { record, pem: HexSecret(pem) } =
             context.slow_call(call::IssueCertificate { request: request.clone() }, TIMEOUT)?;
@@ -165,28 +180,30 @@ impl Store {
 
     /// Stores records that have a `revoked_at`.
     pub fn revoke(&mut self, revoked: &[IssuedCertificate], context: &Context) -> Result<(), UserError> {
+        self.record_in_cluster(revoked, context)?;
         match &mut self.backing {
-            Backing::Directory(directory) => directory.record(revoked, now_s()),
-            Backing::Cluster { .. } => {
-                let certificates = revoked.iter().map(record::to_json).collect();
-                context.slow_call(call::RecordCertificates { certificates }, TIMEOUT).map(drop)
-            }
+            Backing::Directory { directory, .. } => directory.record(revoked, now_s()),
+            Backing::Cluster { .. } => Ok(()),
         }
+    }
+
+    fn record_in_cluster(&self, records: &[IssuedCertificate], context: &Context) -> Result<(), UserError> {
+        if self.is_in_cluster() {
+            let certificates = records.iter().map(record::to_json).collect();
+            context.slow_call(call::RecordCertificates { certificates }, TIMEOUT)?;
+        }
+        Ok(())
     }
 }
 
-/// Asks the cluster from which CA it issues. The result is empty if no daemon answers, and `directory` needs none.
-fn list_beside(
-    directory: &Directory,
-    name: Option<&str>,
-    context: &Context,
-) -> Result<ClusterCertificates, UserError> {
+/// Asks the cluster for its CA and all its records. The result is empty if no daemon answers, and `directory` needs none.
+fn list_beside(directory: &Directory, context: &Context) -> Result<ClusterCertificates, UserError> {
     let own = Some(hex::encode(directory.authority.id().0));
-    match list(name, false, context) {
+    match list(None, false, context) {
         Ok(listed) if listed.issuer == own => Ok(listed),
         // A node that is starting may not know the CA yet.
         listed if directory.cluster.is_some() => listed
-            .and_then(|_| list(name, true, context))
+            .and_then(|_| list(None, true, context))
             .map_err(|error| handover::needs_cluster(directory, error)),
         // A daemon of an older release does not know the call.
         Err(error)
@@ -201,7 +218,7 @@ fn list_beside(
 
 fn warn_of_missing_records(listed: &ClusterCertificates, context: &Context) {
     if listed.authority.is_none() {
-        context.out.warn("warning: the cluster no longer issues, and has no record of newer certificates; add --dir DIR for the CA's directory");
+        context.out.warn("warning: the cluster no longer issues, and may have no record of newer certificates; add --dir DIR for the CA's directory");
     }
     if !listed.unrecorded.is_empty() {
         context.out.warn(&format!(

@@ -133,11 +133,11 @@ impl CurrentGateway {
         self.0.crl_cache.fill(&selection);
     }
 
-    /// Applies the replicated revocations to the active and the selected configuration. Returns whether any was new.
-    pub fn apply_revocations(&self, state: &State) -> bool {
+    /// Applies the replicated revocations to the active and the selected configuration.
+    pub fn apply_revocations(&self, state: &State) {
         // The selected one first, because it may become the active one meanwhile.
-        let selected = revoke(&self.selected().revocations, state);
-        revoke(&self.load().revocations, state) || selected
+        revoke(&self.selected().revocations, state);
+        revoke(&self.load().revocations, state);
     }
 
     /// Returns the replicated revocations and the cached CRLs that `next` would get. Unlike `CrlCache::fill`, this leaves
@@ -295,10 +295,11 @@ impl CurrentGateway {
     }
 }
 
-/// Passes the revocations of `pontoon pki` to `known`. Returns whether any was new to it.
-fn revoke(known: &Revocations, state: &State) -> bool {
-    let revoked = state.certificates().iter().filter(|it| it.revoked_at.is_some());
-    revoked.filter(|it| known.revoke(IssuerId(it.issuer), &it.serial)).count() > 0
+/// Passes the revocations of `pontoon pki` to `known`.
+fn revoke(known: &Revocations, state: &State) {
+    for revoked in state.certificates().iter().filter(|it| it.revoked_at.is_some()) {
+        known.revoke(IssuerId(revoked.issuer), &revoked.serial);
+    }
 }
 
 pub fn source_of(configuration: &Configuration) -> GatewaySource {

@@ -25,9 +25,9 @@ pub(super) async fn follow_records(cluster: Cluster, gateway: CurrentGateway, up
     // A revision that was being compiled during a revocation lacks it.
     let (mut applied, mut selection) = (cluster.applied(), gateway.watch_agreed());
     loop {
-        if gateway.apply_revocations(&cluster.state()) {
-            updated.notify_one();
-        }
+        gateway.apply_revocations(&cluster.state());
+        // A new record may also tie a certificate to a disabled user.
+        updated.notify_one();
         loop {
             tokio::select! {
                 Ok(()) = selection.changed() => break,

@@ -40,7 +40,6 @@ impl Unrecorded {
     }
 
     fn update(&mut self, state: &State, spi: Spi) {
-        let issuer_of = |record: &IkeRecord| Some(record.certified.as_ref()?.links.first()?.issuer);
         let issued = state.record(spi).filter(|record| issuer_of(record) == Some(self.issuer));
         let has_changed = match issued.filter(|record| state.certificates().of_sa(record).is_none()) {
             Some(record) => self.peers.insert(spi, record.peer_id.to_string()).is_none(),
@@ -69,6 +68,11 @@ impl Unrecorded {
             format!("the cluster has no record of the certificates of {peers}, and cannot revoke them")
         });
     }
+}
+
+/// Returns the CA that has issued the peer's certificate.
+pub fn issuer_of(record: &IkeRecord) -> Option<IssuerId> {
+    Some(record.certified.as_ref()?.links.first()?.issuer)
 }
 
 /// Keeps `certificates-unrecorded` current. Runs until the process exits.

@@ -7,7 +7,7 @@ use crate::prelude::*;
 scenarios! {
     /// certificates are issued, renewed and revoked on any node, and revocations survive a restore
     "certificates::built_in_ca" => life_cycle,
-    /// the records follow the CA's key into the cluster and back, and a stopped daemon does not split them
+    /// the records follow the CA's key into the cluster and stay, and a stopped daemon does not split them
     "certificates::handover" => handover,
 }
 
@@ -120,34 +120,54 @@ fn handover(env: &TestEnv) -> Result {
         0,
         &["cluster's authority"],
     )?;
-    expect_script(&cluster, edge, "pontoon pki issue bob", 0, &["cluster's authority"])?;
+    expect_script(&cluster, edge, "pontoon pki issue bob --san robert", 0, &["cluster's authority"])?;
 
-    cluster.stop(edge)?;
-    expect_script(&cluster, edge, "pontoon pki issue carol", 3, &["has the records of the CA in pki"])?;
-    cluster.restart_and_wait(edge)?;
+    cluster.node(edge).apply(&gateway_toml(&dir, &format!("key = \"{dir}/ca.key\""), "relaxed"))?;
+    expect_script(&cluster, edge, "pontoon config export current", 0, &[])?;
+    let exported = "pontoon pki --dir current/files issue carol";
+    let expect_refusal_without_daemon = |cluster: &mut Cluster, scripts: &[&str]| {
+        cluster.stop(edge)?;
+        for script in scripts {
+            expect_script(cluster, edge, script, 3, &["has the records of the CA in"])?;
+        }
+        cluster.restart_and_wait(edge).map(drop)
+    };
+    // An existing CA has neither records nor a mark.
+    let existing = "cp -r current existing; cd existing/files; rm in-cluster; sed s,files/,,g ../gateway.toml >here.toml";
+    expect_script(&cluster, edge, &format!("{existing}; pontoon config apply here.toml"), 0, &[])?;
+    let scripts = ["pontoon pki issue carol", exported, "pontoon pki --dir existing/files issue carol"];
+    expect_refusal_without_daemon(&mut cluster, &scripts)?;
 
-    cluster.node(edge).apply(&gateway_toml(&dir, &format!("crl = \"{dir}/ca.crl\""), "relaxed"))?;
-    expect_script(&cluster, edge, "cd /; pontoon pki list", 0, &["no longer issues"])?;
-    expect_script(&cluster, edge, "pontoon pki revoke bob", 0, &["has taken its records back"])?;
+    // Without the key, the cluster still has all records.
+    cluster.node(edge).apply(&gateway_toml(&dir, "", "relaxed"))?;
+    expect_script(&cluster, edge, "pontoon pki list; cat pki/issued.json", 0, &["robert"])?;
+    expect_script(&cluster, edge, "pontoon pki revoke bob", 0, &["in the directory", "within seconds"])?;
+    expect_script(&cluster, edge, "cd /; pontoon pki list bob", 0, &["no longer issues", "revoked"])?;
+    let remove = "pontoon pki issue dan; pontoon user add dan --generate; pontoon user remove dan";
+    expect_script(&cluster, edge, remove, 0, &["revoked 1 certificate"])?;
+    expect_script(&cluster, edge, "pontoon pki renew dan", 1, &["every certificate of dan is revoked"])?;
     let count = "openssl crl -noout -text -in pki/ca.crl | grep -c 'Serial Number' | sed s/^/revoked=/";
-    expect_script(&cluster, edge, count, 0, &["revoked=2"])?;
+    expect_script(&cluster, edge, count, 0, &["revoked=3"])?;
+    expect_refusal_without_daemon(&mut cluster, &["pontoon pki issue carol"])?;
+
     cluster.stop(edge)?;
-    expect_script(&cluster, edge, "pontoon pki issue carol", 0, &["the CA in the directory"])?;
+    let offline = "rm pki/in-cluster; pontoon pki issue carol";
+    expect_script(&cluster, edge, offline, 0, &["the CA in the directory"])?;
     cluster.restart_and_wait(edge)?;
     check_late_handover(&cluster, edge, &dir)
 }
 
-/// A rollback gives the cluster the key, but not the record of `carol`, whom the directory has issued a certificate.
+/// A rollback gives the cluster the key, but not the record of `carol`, whom the offline directory has issued a certificate.
 fn check_late_handover(cluster: &Cluster, edge: Edge, dir: &str) -> Result {
     let expect = |script: &str, parts: &[&str]| expect_script(cluster, edge, script, 0, parts);
-    expect("pontoon config rollback 2", &["pki list --dir DIR"])?;
+    expect("pontoon config rollback 2", &[])?;
     let read = |name: &str| std::fs::read_to_string(format!("{dir}/{name}")).context(name);
     let own = Some(Issued { certificate: read("carol.pem")?, key: read("carol.key")? });
     let client = cluster.start_client(&Settings::default())?;
     client.load(&Connection { own, ca: Some(read("ca.pem")?), ..Connection::client("carol") })?;
     client.initiate("carol")?;
     cluster.node(edge).wait_health("certificates-unrecorded", Some("carol"), TIMEOUT)?;
-    expect("pontoon user add carol --generate; pontoon user remove carol", &["has not handed over"])?;
+    expect("pontoon user add carol --generate; pontoon user remove carol", &["has no record"])?;
     expect("pontoon pki list --dir pki", &["had no record of the certificates of carol"])?;
     cluster.node(edge).wait_health("certificates-unrecorded", None, TIMEOUT)?;
     expect("pontoon pki revoke carol", &[])?;

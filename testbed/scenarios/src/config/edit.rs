@@ -92,7 +92,11 @@ fn two_administrators(env: &TestEnv) -> Result {
     expect("pontoon config apply plain.toml", 0, &["revision 8 is", "widens the access of"])?;
     let asked = asked.replace("plain.toml", "behind.toml");
     expect(&asked, DANGEROUS, &["# was removed by revision 5", "made in revision 5 or later"])?;
-    expect("pontoon config apply behind.toml", 0, &["brings back", "connections.guests"])?;
+    expect(
+        "pontoon config apply behind.toml -o tsv",
+        0,
+        &["undoes earlier changes of", "connections.guests"],
+    )?;
 
     fixture.cluster.kill_and_settle(second)?;
     let silent = format!("{second} has not confirmed it");

@@ -6,7 +6,6 @@ use crypto::certificate::{IssuerId, TrustStore};
 use ipsec::policy::{Auth, Connection, Gateway, UserName};
 use node_api::error::UserError;
 use node_control::ControlResult;
-use raft::state::State;
 
 /// The connections of a configuration that use EAP-MSCHAPv2.
 pub(super) struct PasswordConnections<'a> {
@@ -59,8 +58,7 @@ impl<'a> PasswordConnections<'a> {
 }
 
 /// Describes the connections that admit a name with credentials other than those of `pontoon user` and `pontoon pki`.
-pub(super) fn other_ways_in(gateway: &Gateway, state: &State, name: &UserName) -> Vec<String> {
-    let may_lack_records = has_lacked_key(gateway, state);
+pub(super) fn other_ways_in(gateway: &Gateway, name: &UserName) -> Vec<String> {
     let describe = |connection: &Connection| {
         let client = gateway.client_identities(connection, name.as_str())?;
         let credential = match &connection.remote_auth {
@@ -69,27 +67,12 @@ pub(super) fn other_ways_in(gateway: &Gateway, state: &State, name: &UserName) -
                 gateway.client_key(connection, &client).map(|_| "a pre-shared key of [secrets]".to_owned())?
             }
             Auth::Radius(radius) => format!("an account on the servers of [radius.{}]", radius.name),
-            Auth::Certificate(trusted) | Auth::Tls(trusted) if trusts_others(gateway, trusted) => {
-                "a certificate or key that the cluster did not issue".to_owned()
-            }
-            Auth::Certificate(_) | Auth::Tls(_) if may_lack_records => {
-                "any certificate that the CA's directory has not handed over; `pontoon pki list --dir DIR` does that"
-                    .to_owned()
-            }
-            Auth::Certificate(_) | Auth::Tls(_) => return None,
+            Auth::Certificate(trusted) | Auth::Tls(trusted) => trusts_others(gateway, trusted)
+                .then(|| "a certificate or key that the cluster did not issue".to_owned())?,
         };
         Some(format!("connection {} still admits {name} with {credential}", connection.name))
     };
     gateway.connections.iter().filter_map(describe).collect()
-}
-
-/// Returns true if a stored revision has the issuing CA without its key. Its directory may have issued certificates then.
-fn has_lacked_key(gateway: &Gateway, state: &State) -> bool {
-    let Some(ca) = &gateway.issuing_ca else { return false };
-    state.history().any(|revision| {
-        let has = |content| revision.files.values().any(|file| file == content);
-        has(&ca.certificates) && !has(&ca.key)
-    })
 }
 
 fn trusts_others(gateway: &Gateway, trusted: &TrustStore) -> bool {

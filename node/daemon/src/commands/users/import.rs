@@ -13,7 +13,7 @@ use node_observe::Event;
 use raft::state::limits::{USERS_COMMAND_LEN_MAX, USERS_PER_COMMAND_MAX};
 use raft::state::{ChangeUser, Command, State, UserAction as Action, UserSettings};
 
-use super::{PasswordConnections, commit, notices, parse_name, validate};
+use super::{PasswordConnections, commit, notices, parse_name, unknown_groups, validate};
 use crate::daemon::Daemon;
 
 const NOTICES_MAX: usize = 20;
@@ -30,7 +30,7 @@ impl Handle<call::ImportUsers> for Daemon {
         let (added, updated) = (done.added.len(), done.updated.len());
         self.observe.emit(Event::UsersImported { added, updated, closed: done.closed });
         let (after, names) = (cluster.state(), [&done.added[..], &done.updated[..]].concat());
-        done.notices = blocking(move || first_notices(names, &after, &gateway, now)).await?;
+        done.notices.extend(blocking(move || first_notices(names, &after, &gateway, now)).await?);
         done.unanswered = self.confirm_applied(done.index).await;
         Ok(done)
     }
@@ -51,6 +51,8 @@ fn prepare(
     if users.len() > USERS_PER_COMMAND_MAX {
         return Err(too_large());
     }
+    // Each change gets a copy, and this is the only risk that concerns it.
+    let accept_risk = Vec::from_iter(accept_risk.into_iter().find(|risk| risk == call::CLOSE_TUNNEL));
     let (connections, mut done, mut changes) =
         (PasswordConnections::of(gateway), UsersImported::default(), Vec::new());
     for ImportedUser { name, password_hash, keep_password, addresses, settings, groups_split_at_spaces } in
@@ -89,6 +91,7 @@ fn prepare(
         let change = call::ChangeUser { action, name, password_hash, addresses, settings, accept_risk };
         changes.push(validate(change, state, &connections, now)?);
     }
+    done.notices = unknown_groups(&changes, gateway);
     let changes = [releases(&changes, state, now), changes].concat();
     if changes.len() > USERS_PER_COMMAND_MAX {
         return Err(too_large());

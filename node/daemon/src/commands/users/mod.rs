@@ -3,6 +3,8 @@
 mod connections;
 mod import;
 
+use std::collections::BTreeSet;
+
 use crypto::mschapv2::PasswordHash;
 use ipsec::limits::USER_GROUPS_MAX;
 use ipsec::policy::{Gateway, ManagedUser, UserName, check_group_name};
@@ -11,6 +13,7 @@ use ipsec::types::Millis;
 use node_api as api;
 use node_api::error::{Exit, UserError};
 use node_api::output::{counted, shell_quoted};
+use node_api::text::abridged;
 use node_control::call::CLOSE_TUNNEL;
 use node_control::wire::{HexSecret, UsersPage};
 use node_control::{ControlResult, Handle, call};
@@ -23,6 +26,7 @@ use self::connections::{PasswordConnections, other_ways_in};
 use super::timestamp;
 use crate::cluster::propose::proposal_error;
 use crate::daemon::Daemon;
+use crate::revocation::unrecorded::issuer_of;
 
 /// Users in one reply to `call::ListUsers`.
 const PAGE_USERS: usize = 1_000;
@@ -75,9 +79,7 @@ impl Daemon {
         let (action, password_changed) = (call.action, call.password_hash.is_some());
         let change = validate(call, &before, &connections, now)?;
         let name = change.name.clone();
-        let unknown = change.settings.groups.iter().flatten().filter(|group| !gateway.access.knows(group));
-        let mut notices: Vec<_> =
-            unknown.map(|group| format!("no access rule names the group {group}")).collect();
+        let mut notices = unknown_groups(std::slice::from_ref(&change), &gateway);
         let what = match (action, change.settings.disabled) {
             (api::UserAction::Add, _) => "user-added",
             (api::UserAction::Update, None) => "user-changed",
@@ -215,6 +217,16 @@ async fn commit(cluster: &Cluster, command: Command, name: Option<&UserName>) ->
     Ok((if let Effect::Closed(closed) = committed.effect { closed } else { 0 }, committed.index))
 }
 
+/// Returns a notice of the groups in `changes` that no access rule names, if there are any.
+fn unknown_groups(changes: &[ChangeUser], gateway: &Gateway) -> Vec<String> {
+    let groups: BTreeSet<&String> =
+        changes.iter().flat_map(|it| it.settings.groups.iter().flatten()).collect();
+    let unknown: Vec<String> = groups.into_iter().filter(|it| !gateway.access.knows(it)).cloned().collect();
+    let noun = if unknown.len() == 1 { "group" } else { "groups" };
+    let notice = format!("no access rule names the {noun} {}", abridged(&unknown, USER_GROUPS_MAX, ", "));
+    if unknown.is_empty() { Vec::new() } else { vec![notice] }
+}
+
 /// Returns the facts that could make a change surprising. `state` includes the change.
 fn notices(
     name: &UserName,
@@ -233,11 +245,18 @@ fn notices(
         });
     }
     if user.is_none_or(|user| user.end().is_some()) {
-        notices.extend(other_ways_in(gateway, state, name));
+        notices.extend(other_ways_in(gateway, name));
     }
     if user.is_none_or(|user| !user.is_active(now)) {
         let others = state.records_of_peer(&identity).filter(|record| record.phase == Phase::Established);
-        let others = others.filter(|record| state.certificates().of_sa(record).is_none()).count() as u64;
+        let others: Vec<_> = others.filter(|record| state.certificates().of_sa(record).is_none()).collect();
+        let own = gateway.issuing_ca.as_ref().map(|ca| ca.id);
+        if own.is_some() && others.iter().any(|record| issuer_of(record) == own) {
+            notices.push(format!(
+                "{name} has a certificate of which the cluster has no record:  pontoon pki list --dir DIR; pontoon pki revoke NAME"
+            ));
+        }
+        let others = others.len() as u64;
         if others > 0 {
             let (tunnels, peer) = (counted(others, "tunnel"), shell_quoted(name.as_str()));
             notices.push(format!(
