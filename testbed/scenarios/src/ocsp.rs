@@ -126,7 +126,7 @@ fn certificate_urls(env: &TestEnv) -> Result {
     let Connected { client, node, world } = &connected;
     let (place, signer) = ((&world.server, PORT), signer(&root, "responder"));
     let _responder =
-        Responder::start(place, &env.path("responder"), (&root, &signer), (&[8], &[1, 2, 3, 9]))?;
+        Responder::start(place, &env.path("responder"), (&root, &signer), (&[8], &[1, 2, 3, 4, 5]))?;
     let crls = Server::start(&world.server, CRL_PORT)?;
     crls.publish("/test.crl", root.revoke(&[1, 2, 3, 4, 5], (now_s() - 60, now_s() + 3_600)));
     let configured = format!("ocsp.url = \"{}\"\n", url(PORT));
@@ -135,10 +135,8 @@ fn certificate_urls(env: &TestEnv) -> Result {
         (1, PORT, "", "", true, 0.0, false),
         (2, PORT, "", configured.as_str(), false, 1.0, false),
         (3, PORT, "\"crl\", \"ocsp\"", "", false, 2.0, false),
-        // These name a dead responder. The CA's other one knows only the first.
-        (9, PORT + 1, "\"ocsp\"", "", false, 3.0, false),
-        (4, PORT + 1, "\"ocsp\"", "", true, 3.0, false),
-        (5, PORT + 1, "\"crl\", \"ocsp\"", "", false, 3.0, true),
+        (4, PORT + 1, "\"ocsp\"", "", true, 2.0, false),
+        (5, PORT + 1, "\"crl\", \"ocsp\"", "", false, 2.0, true),
     ] {
         let toml = gateway.toml().replace("[authorities.test]\n", &format!("[authorities.test]\n{ocsp}"));
         node.apply(&format!("certificate_urls = [{kinds}]\n{toml}"))?;

@@ -122,7 +122,10 @@ impl Authority<'_> {
             Some(format!("no OCSP status from {url} for {name}: {}", row.requests.failure.as_ref()?.why))
         };
         let mut working = responders.iter().map(|(_, row)| row).filter(|row| row.requests.failure.is_none());
-        let has_answer = working.clone().any(|row| row.requests.answered_at.is_some());
+        // An answer from before a failure does not show that its responder still works.
+        let failed_at =
+            responders.iter().filter_map(|(_, row)| Some(row.requests.failure.as_ref()?.since)).max();
+        let has_answer = working.clone().any(|row| row.requests.answered_at > failed_at);
         let failures = Vec::from_iter(responders.iter().filter(|_| !has_answer).filter_map(describe));
         let has_responder = !responders.is_empty() && failures.is_empty();
         // Some certificates may name only a CRL, so a responder that others name does not replace one that is in use.

@@ -1,7 +1,7 @@
 //! Asks OCSP responders about the certificates of peers (RFC 6960, appendix A).
 //!
 //! ```text
-//!   a waiting login ─> the responders of its CA in turn ─ none answers ─> the other nodes ─┐
+//!   a waiting login ─> its responders in turn ─ none answers ─> the other nodes ───────────┐
 //!   a tunnel whose status is due ─> the responders of its CA in turn ──────────────────────┴─> Statuses
 //! ```
 //!
@@ -97,8 +97,8 @@ pub(super) fn record(shared: &Shared, link: &PathLink, answer: Option<OcspStatus
     }
 }
 
-/// Returns the first verified status from the responders `named` for a login, and then from the others of `ca`. Those that
-/// have failed are asked last.
+/// Returns the first verified status from the responders `named` for a login, or else from all of `ca`. Those that have
+/// failed are asked last.
 pub(super) async fn ask(
     shared: &Shared,
     named: &[String],
@@ -108,8 +108,7 @@ pub(super) async fn ask(
     let mut urls = named.to_vec();
     {
         let sources = shared.sources.lock();
-        let mut others =
-            Vec::from_iter(sources.responders(link.issuer).filter(|(url, _)| !named.contains(url)));
+        let mut others = Vec::from_iter(sources.responders(link.issuer).filter(|_| named.is_empty()));
         others.sort_by_key(|(_, row)| !row.is_configured);
         urls.extend(others.into_iter().map(|(url, _)| url.clone()));
         let row = |url: &String| sources.rows.get(&Key::Responder(link.issuer, url.clone()));

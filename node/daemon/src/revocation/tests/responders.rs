@@ -73,13 +73,12 @@ async fn failure_is_reported_only_while_the_ca_has_no_other_source() {
 }
 
 #[tokio::test]
-async fn login_falls_back_to_a_responder_that_has_answered_before() {
+async fn earlier_answer_of_another_responder_hides_no_failure() {
     let root = Ca::root("corp");
-    let (earlier, requests) = server(ok_response(b"<html>"), false).await;
-    let mut updater = asking(&[&root], &[CLOSED_PORT, &earlier]);
-    updater.responder(&root, &earlier, |it| it.on_answer(Instant::now()));
+    let earlier = "http://127.0.0.1:1/earlier";
+    let mut updater = asking(&[&root], &[CLOSED_PORT, earlier]);
+    updater.responder(&root, earlier, |it| it.on_answer(Instant::now()));
     ask(&updater.shared, &[CLOSED_PORT.to_owned()], &certificates(&root)[0], &link(&root)).await;
-    assert_eq!(requests.lock().len(), 1);
     assert!(updater.health().contains(UNAVAILABLE));
 }
 
