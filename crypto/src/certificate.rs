@@ -33,7 +33,7 @@ pub use constraints::{Constraints, Family, PathProfile, Strength};
 pub use name::{NameAttribute, name_attributes, name_text, same_name};
 pub use ocsp::{OcspError, OcspRequest, OcspStatus};
 pub use raw_key::RawKey;
-pub use revocation::{Coverage, CrlError, IssuerId, RevocationList, Revocations, Unchecked};
+pub use revocation::{Coverage, CrlError, IssuerId, RevocationList, Revocations, SparePoints, Unchecked};
 pub use rules::{PathRules, Tolerated};
 pub use statuses::{Responders, RevocationSources, Statuses};
 pub use trust::{

@@ -12,6 +12,7 @@ mod delta;
 pub(super) mod format;
 pub(super) mod scope;
 mod signers;
+mod spare;
 mod succession;
 mod unchecked;
 
@@ -30,6 +31,7 @@ use x509_parser::time::ASN1Time;
 pub use self::delta::Coverage;
 use self::format::CrlEnvelope;
 use self::scope::Scope;
+pub use self::spare::SparePoints;
 pub use self::unchecked::Unchecked;
 use super::name::NameId;
 use super::{Certificate, OcspStatus, PathLink, PathRules, RevocationSources, Statuses, Tolerated};
@@ -223,6 +225,7 @@ struct CrlTable {
     unchecked: Vec<Arc<Unchecked>>,
     /// Newest first.
     tolerated: Vec<Tolerated>,
+    spare_points: BTreeMap<IssuerId, SparePoints>,
     /// The number of changes to `lists`, `cas` and `revoked`.
     changes: u64,
 }

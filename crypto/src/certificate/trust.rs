@@ -325,7 +325,7 @@ impl TrustStore {
     }
 
     /// Returns what to fetch before `verify` can know whether `chain` is revoked. Returns nothing unless the chain is
-    /// otherwise valid, so that only a trusted CA can name a URL.
+    /// otherwise valid, so that only a trusted CA can name a URL. The URLs that are not needed now go to `SparePoints`.
     pub fn missing_crls(&self, chain: &[Certificate], purposes: &[&[usize]], now: u64) -> Vec<MissingCrl> {
         let (sources, statuses) = (self.revocations.sources(), self.revocations.statuses());
         let names_url = |it: &Certificate| {
@@ -354,6 +354,10 @@ impl TrustStore {
                     != RevocationStatus::Good;
             let needs_base = needs_crl
                 && self.revocations.coverage(link.issuer, certificate, seconds(now)) < Coverage::NoDelta;
+            let anchor = IssuerId::of(steps.last()?.issuer);
+            if !needs_base && sources.follows_crl_urls {
+                self.revocations.note_spare_points(certificate, issuer, anchor);
+            }
             let delta_urls = if needs_crl && sources.follows_crl_urls {
                 self.revocations.delta_urls(link.issuer, certificate)
             } else {
@@ -372,13 +376,12 @@ impl TrustStore {
             let mut signers =
                 if urls.is_empty() { Vec::new() } else { check.other_signers(&issuers(&steps[at..])) };
             signers.retain(|signer| check.known().all(|it| it != signer));
-            let (issuer, anchor) = ((*issuer).clone(), IssuerId::of(steps.last()?.issuer));
             Some(MissingCrl {
                 urls,
                 delta_urls,
                 responders,
                 certificate: (*certificate).clone(),
-                issuer,
+                issuer: (*issuer).clone(),
                 signers,
                 anchor,
             })

@@ -37,12 +37,11 @@ type Outcome = Result<(StoreOutcome, Validators), String>;
 pub(super) fn start_due(shared: &Shared, rank: u32, tasks: &mut JoinSet<()>) {
     let (now, now_s) = (Instant::now(), shared.now_s());
     let mut sources = shared.sources.lock();
+    let unneeded = sources.unneeded_urls(&shared.gateway.load(), now_s);
     let mut running = sources.crls_mut().filter(|(_, row)| row.requests.started_at.is_some()).count();
     for (url, row) in sources.crls_mut() {
         let requests = &mut row.requests;
-        // A login that a responder has refused leaves a URL that nothing needs.
-        let is_unused = row.is_named && !row.is_in_use && row.cached.is_none() && requests.failure.is_none();
-        let is_scheduled = (row.is_configured || !is_unused)
+        let is_scheduled = !unneeded.contains(url)
             && running < DOWNLOADS_MAX
             && is_due(requests, row.cached.as_ref(), rank, now, now_s);
         if requests.started_at.is_some() || !(requests.is_demanded || is_scheduled) {

@@ -122,11 +122,10 @@ impl Authority<'_> {
             Some(format!("no OCSP status from {url} for {name}: {}", row.requests.failure.as_ref()?.why))
         };
         let mut working = responders.iter().map(|(_, row)| row).filter(|row| row.requests.failure.is_none());
-        // An answer from before a failure does not show that its responder still works.
-        let failed_at =
-            responders.iter().filter_map(|(_, row)| Some(row.requests.failure.as_ref()?.since)).max();
-        let has_answer = working.clone().any(|row| row.requests.answered_at > failed_at);
-        let failures = Vec::from_iter(responders.iter().filter(|_| !has_answer).filter_map(describe));
+        // A login asks only the responders of its certificate.
+        let has_answer = working.clone().any(|row| row.requests.answered_at.is_some());
+        let needed = responders.iter().filter(|(_, row)| row.requests.is_only_source || !has_answer);
+        let failures = Vec::from_iter(needed.filter_map(describe));
         let has_responder = !responders.is_empty() && failures.is_empty();
         // Some certificates may name only a CRL, so a responder that others name does not replace one that is in use.
         let uses_crl = !lists.is_empty() || self.urls.iter().any(|(_, row)| row.requests.is_only_source);

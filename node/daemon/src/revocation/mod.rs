@@ -24,7 +24,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crypto::certificate::{Certificate, Coverage, IssuerId, MissingCrl, name_text};
+use crypto::certificate::{Certificate, Coverage, IssuerId, MissingCrl, SparePoints, name_text};
 use ipsec::policy::Gateway;
 use node_config::active::CurrentGateway;
 use node_config::crl_cache::CrlCache;
@@ -179,6 +179,7 @@ impl Updater {
                 Some(_) = self.tasks.join_next() => {}
             }
             questions.iter().for_each(|request| self.learn(&request.missing));
+            self.learn_spare_points();
             let rank = self.update_sources();
             for request in questions {
                 self.tasks.spawn_boxed(ocsp::answer(shared.clone(), request, permits.clone()));
@@ -251,6 +252,22 @@ impl Updater {
         }
         for url in missing.responders.iter().filter(|url| certificate.ocsp_urls.contains(url)) {
             self.learn_url(cache.responders(), url, issuer, missing.anchor);
+        }
+    }
+
+    /// Learns the URLs that `crl` replaces, so that the tunnels have a source without it. They must not take the places of
+    /// needed URLs, so one certificate of each CA counts.
+    fn learn_spare_points(&mut self) {
+        let (cache, now_s) = (self.shared.cache().clone(), self.shared.now_s());
+        for SparePoints { urls, issuer, anchor } in self.gateway.revocations.take_spare_points() {
+            if cache.learned().sources(&self.gateway).iter().any(|it| it.certificates.contains(&issuer)) {
+                continue;
+            }
+            for url in &urls {
+                if self.shared.sources.lock().is_replaced(url, &issuer, &self.gateway, now_s) {
+                    self.learn_url(cache.learned(), url, &issuer, anchor);
+                }
+            }
         }
     }
 

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::Shared;
 use super::fetch::FetchError;
 use super::ocsp_query::query;
-use super::sources::{Failure, Key, PAUSE};
+use super::sources::{Failure, Key, PAUSE, Source};
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
 use crate::proto::{StatusRequest, StatusResponse};
@@ -94,6 +94,11 @@ pub(super) fn record(shared: &Shared, link: &PathLink, answer: Option<OcspStatus
     statuses.record(link, answer, shared.now_s());
     if is_revoked() && !was_revoked {
         shared.updated.notify_one();
+    }
+    for Source { requests, .. } in shared.sources.lock().rows.values_mut() {
+        if requests.failure.as_ref().is_some_and(|failure| failure.question.as_ref() == Some(link)) {
+            requests.is_only_source = answer.is_none();
+        }
     }
 }
 

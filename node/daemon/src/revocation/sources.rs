@@ -10,9 +10,10 @@
 //! retried, until it answers or the row is no longer derived.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use crypto::certificate::{Certificate, IssuerId, PathLink, name_text};
+use crypto::certificate::{Certificate, Coverage, IssuerId, PathLink, name_text};
 use ipsec::policy::{CrlSource, Gateway};
 use node_config::crl_cache::{CachedCrl, CrlCache};
 use node_observe::{Event, Observe};
@@ -63,14 +64,14 @@ pub(super) struct Requests {
     pub failure: Option<Failure>,
     pub answered_at: Option<Instant>,
     reported_at: Option<Instant>,
+    /// Whether a certificate has needed this CRL and names no responder, or has got no status when this responder failed.
+    pub is_only_source: bool,
     /// The validators of the last CRL. This and the remaining fields are for downloads only.
     pub version: Validators,
     pub started_at: Option<Instant>,
     pub finished_at: Option<Instant>,
     /// Whether the next download starts at once, whatever the node's rank and the retry delay.
     pub is_demanded: bool,
-    /// Whether a login has needed it for a certificate that names no responder.
-    pub is_only_source: bool,
 }
 
 #[derive(Clone)]
@@ -162,6 +163,29 @@ impl Sources {
                 failure.skipped_until = None;
             }
         }
+    }
+
+    /// Returns whether all CRLs of `ca` come from `crl`, and a current one covers the distribution point `url`.
+    pub fn is_replaced(&self, url: &str, ca: &Certificate, gateway: &Gateway, now_s: i64) -> bool {
+        let lists = gateway.revocations.lists_of(IssuerId::of(ca));
+        let mut learned = self.rows.values().filter(|row| !row.is_configured).flat_map(|row| &row.cached);
+        lists.iter().any(|it| it.covers_point(url) && it.coverage(&lists, now_s) == Coverage::Complete)
+            && !learned.any(|cached| lists.iter().any(|it| Arc::ptr_eq(it, &cached.list)))
+    }
+
+    /// Returns the learned CRL URLs that were never tried, and that nothing needs now.
+    pub fn unneeded_urls(&self, gateway: &Gateway, now_s: i64) -> BTreeSet<String> {
+        let is_unneeded = |(key, row): &(&Key, &Source)| {
+            let is_tried = row.cached.is_some() || row.requests.failure.is_some();
+            // A login that a responder has refused leaves such a URL.
+            let is_unused = row.is_named && !row.is_in_use;
+            let is_replaced = |ca| self.is_replaced(key.url(), ca, gateway, now_s);
+            matches!(key, Key::Crl(_))
+                && !row.is_configured
+                && !is_tried
+                && (is_unused || row.of.certificates.iter().all(is_replaced))
+        };
+        self.rows.iter().filter(is_unneeded).map(|(key, _)| key.url().clone()).collect()
     }
 
     pub fn crl(&mut self, url: &str) -> Option<&mut Source> {

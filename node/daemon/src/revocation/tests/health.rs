@@ -1,5 +1,7 @@
 //! Tests when a CA counts as having no fresh CRL.
 
+use crypto::certificate::TrustStore;
+
 use super::*;
 use crate::revocation::health::{OUTAGE_MIN, check};
 
@@ -92,6 +94,26 @@ async fn crl_file_ends_the_outage_of_a_learned_url() {
         updater.fail(URL, OUTAGE_MIN);
         assert_eq!(updater.health().contains(MISSING), is_reported, "{what}");
     }
+}
+
+#[tokio::test]
+async fn url_that_a_file_replaces_is_learned_but_needed_only_without_that_file() {
+    let root = Ca::root("corp");
+    let mut updater = alone(&following(&root));
+    let (gateway, now_s) = (updater.gateway.clone(), updater.shared.now_s());
+    updater.put_file(&root, &root.revoke(&[], VALID_PERIOD));
+    let mut store = TrustStore::with_revocations(gateway.revocations.clone());
+    store.add(root.certificate.as_bytes()).unwrap();
+    for url in [URL, MIRROR] {
+        assert_eq!(store.missing_crls(&[missing(&root, &[url]).certificate], &[], now_s as u64), []);
+        updater.learn_spare_points();
+    }
+    assert_eq!(updater.health(), "");
+    let sources = updater.shared.sources.lock();
+    assert_eq!(sources.rows.len(), 1, "one certificate of each CA counts");
+    assert_eq!(Vec::from_iter(sources.unneeded_urls(&gateway, now_s)), [URL]);
+    assert!(sources.unneeded_urls(&gateway, VALID_PERIOD.1 as i64).is_empty(), "the file has expired");
+    assert!(sources.unneeded_urls(&following(&root), now_s).is_empty(), "the file was removed");
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use crypto::certificate::{OcspStatus, PathLink, Responders, RevocationSources};
 
 use super::*;
-use crate::revocation::ocsp::{ask, record, refresh};
+use crate::revocation::ocsp::{answer, ask, record, refresh};
 use crate::revocation::sources::Key;
 
 const UNAVAILABLE: &str = "ocsp-unavailable";
@@ -73,12 +73,14 @@ async fn failure_is_reported_only_while_the_ca_has_no_other_source() {
 }
 
 #[tokio::test]
-async fn earlier_answer_of_another_responder_hides_no_failure() {
+async fn responder_of_other_certificates_hides_no_failure() {
     let root = Ca::root("corp");
-    let earlier = "http://127.0.0.1:1/earlier";
-    let mut updater = asking(&[&root], &[CLOSED_PORT, earlier]);
-    updater.responder(&root, earlier, |it| it.on_answer(Instant::now()));
-    ask(&updater.shared, &[CLOSED_PORT.to_owned()], &certificates(&root)[0], &link(&root)).await;
+    let other = "http://127.0.0.1:1/other";
+    let mut updater = asking(&[&root], &[CLOSED_PORT, other]);
+    let missing = MissingCrl { responders: vec![CLOSED_PORT.to_owned()], ..missing(&root, &[]) };
+    let (settled, _login) = tokio::sync::oneshot::channel();
+    answer(updater.shared.clone(), Request { missing, settled }, Arc::new(Semaphore::new(1))).await;
+    updater.responder(&root, other, |it| it.on_answer(Instant::now()));
     assert!(updater.health().contains(UNAVAILABLE));
 }
 
