@@ -15,7 +15,8 @@ use super::campaign_holdoff::CampaignHoldoff;
 use super::voter_logs::VoterLogs;
 use super::{Raft, TypeConfig, serve, vote};
 use crate::continuity::Continuity;
-use crate::store::Vote;
+use crate::state::NodeId;
+use crate::store::{LogId, Vote};
 use crate::transport::{Append, LeaderProof, Reply, Request, RequestVote, RequestVoteReply};
 
 pub(super) struct ContinuityGuard {
@@ -27,6 +28,20 @@ pub(super) struct ContinuityGuard {
     /// The newest confirmation in a leader's proof, and when it arrived.
     leader_confirmed: Mutex<(Option<(Vote, u64)>, Instant)>,
     started: Instant,
+    /// The last append's previous and committed entries, and the appends since `take_appends`.
+    appends: Mutex<([Option<LogId>; 2], Option<Appends>)>,
+    /// See `cluster::stalled_leader`.
+    pub ignored: Mutex<Option<NodeId>>,
+}
+
+/// A summary of the appends that have arrived during some time.
+#[derive(Clone, Copy, Debug)]
+pub struct Appends {
+    /// The sender of the last one, and the end of its log if it has named that.
+    pub leader: Vote,
+    pub last: Option<LogId>,
+    /// One of them has named another previous or committed entry than the one before.
+    pub has_changed: bool,
 }
 
 impl ContinuityGuard {
@@ -38,6 +53,8 @@ impl ContinuityGuard {
             acknowledgements: Acknowledgements::default(),
             leader_confirmed: Mutex::new((None, Instant::now())),
             started: Instant::now(),
+            appends: Mutex::default(),
+            ignored: Mutex::default(),
         })
     }
 
@@ -70,6 +87,22 @@ impl ContinuityGuard {
         self.leader_confirmed.lock().1.elapsed()
     }
 
+    pub fn take_appends(&self) -> Option<Appends> {
+        self.appends.lock().1.take()
+    }
+
+    fn record_append(&self, append: &Append) {
+        let (ids, summary) = &mut *self.appends.lock();
+        let named = [append.previous, append.committed];
+        let has_changed = std::mem::replace(ids, named) != named || summary.is_some_and(|it| it.has_changed);
+        *summary =
+            Some(Appends { leader: append.vote, last: append.proof.and_then(|it| it.last), has_changed });
+    }
+
+    fn is_ignored(&self, sender: Vote) -> bool {
+        *self.ignored.lock() == Some(NodeId(sender.node))
+    }
+
     fn record_confirmation(&self, append: &Append) {
         let confirmed = append.proof.and_then(|proof| proof.confirmed_at).map(|at| (append.vote, at));
         let mut newest = self.leader_confirmed.lock();
@@ -90,6 +123,10 @@ impl ContinuityGuard {
                 return self.serve_vote(raft, holdoff, *vote_request, request).await.map(Reply::Vote);
             }
             Request::Append(append) => {
+                self.record_append(append);
+                if append.entries.is_empty() && self.is_ignored(append.vote) {
+                    return Err("the leader's entries do not arrive".into());
+                }
                 self.continuity.admit_append(append)?;
                 self.record_confirmation(append);
             }
@@ -108,7 +145,7 @@ impl ContinuityGuard {
         vote_request: RequestVote,
         request: Request,
     ) -> Result<RequestVoteReply, String> {
-        if !self.continuity.admits_vote_request(&vote_request) {
+        if !self.continuity.admits_vote_request(&vote_request) || self.is_ignored(vote_request.vote) {
             // Do not return this node's vote: the candidate would adopt it, and it may belong to a lost era.
             let vote = Vote { term: 0, node: 0, committed: false };
             let integrity = Some(self.continuity.integrity());

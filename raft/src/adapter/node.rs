@@ -17,7 +17,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{ChangeMembers, Instant, ServerState};
 
 use super::campaign_holdoff::CampaignHoldoff;
-use super::guard::ContinuityGuard;
+use super::guard::{Appends, ContinuityGuard};
 use super::heartbeat::HeartbeatTicker;
 use super::tolerance::{Probes, Tolerance};
 use super::{
@@ -76,6 +76,20 @@ impl RaftNode {
 
     pub(crate) fn continuity(&self) -> &Continuity {
         &self.guard.continuity
+    }
+
+    /// Returns a summary of the appends since the last call, if any have arrived.
+    pub(crate) fn take_appends(&self) -> Option<Appends> {
+        self.guard.take_appends()
+    }
+
+    /// Sets the node whose heartbeats and vote requests are refused.
+    pub(crate) fn ignore_leader(&self, leader: Option<NodeId>) {
+        *self.guard.ignored.lock() = leader;
+    }
+
+    pub(crate) fn ignored_leader(&self) -> Option<NodeId> {
+        *self.guard.ignored.lock()
     }
 
     pub fn follow_probes(&self, probes: Box<dyn Probes>) {

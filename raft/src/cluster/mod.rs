@@ -21,6 +21,7 @@ pub(crate) mod maintenance;
 pub(crate) mod membership;
 mod recovery;
 mod rotation;
+mod stalled_leader;
 mod start;
 mod status;
 mod storage_key;

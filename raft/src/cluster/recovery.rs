@@ -12,7 +12,7 @@ use crypto::rng::{OsRng, Rng};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::cluster::Inner;
+use crate::cluster::{Cluster, Inner};
 use crate::continuity::rules::{Outlook, Polled, era, era_of, first_term, next_era, outlook};
 use crate::state::NodeId;
 use crate::transport::{Lane, Reply, Request, RequestVote};
@@ -28,7 +28,7 @@ const LEADERLESS_TIMEOUTS: u32 = 3;
 pub async fn run(node: Weak<Inner>) {
     let Some(timing) = node.upgrade().map(|node| node.timing) else { return };
     let every = timing.election_max;
-    let (mut due_since, mut before) = (None, Outlook::Wait);
+    let (mut due_since, mut before, mut handicap) = (None, Outlook::Wait, 0);
     loop {
         crate::timing::next_tick(timing.idle_check()).await;
         let Some(node) = node.upgrade() else { return };
@@ -49,7 +49,12 @@ pub async fn run(node: Weak<Inner>) {
             due_since = None;
             continue;
         };
-        if due_since.get_or_insert_with(Instant::now).elapsed() >= GRACE * (rank + 1) {
+        let polled_at = Instant::now();
+        if due_since.is_none() {
+            // A leader whose entries do not arrive would be replaced by yet another era, so the other voters go first.
+            handicap = if reaches_majority(&node, &status).await { 0 } else { status.voters.len() as u32 };
+        }
+        if due_since.get_or_insert(polled_at).elapsed() >= GRACE * (rank + handicap + 1) {
             due_since = None;
             // openraft remembers the highest commit that a leader has announced, and as leader it would announce that one
             // again although the new era lacks the entry. Only a new process forgets it.
@@ -78,6 +83,16 @@ pub async fn run(node: Weak<Inner>) {
     }
 }
 
+/// Returns whether large segments from this node reach a majority.
+async fn reaches_majority(node: &Inner, status: &RaftStatus) -> bool {
+    let timeout = node.raft.response_timeout(node.timing.election_max);
+    let reaches = async |voter: NodeId| {
+        voter == status.node || node.echo(voter, Cluster::LARGE_ECHO_LEN, timeout).await.is_ok()
+    };
+    let results = join_all(status.voters.iter().map(|voter| reaches(*voter))).await;
+    results.iter().filter(|is_reached| **is_reached).count() > results.len() / 2
+}
+
 /// Polls the other voters. Returns the outlook and the highest era that any of them knows.
 async fn poll(node: &Inner, status: &RaftStatus) -> (Outlook, u64) {
     let continuity = node.raft.continuity();
@@ -92,7 +107,10 @@ async fn poll(node: &Inner, status: &RaftStatus) -> (Outlook, u64) {
             _ => None,
         }
     };
-    let answers = join_all(status.voters.iter().filter(|voter| **voter != me).map(|voter| ask(*voter))).await;
+    // An ordinary election that only the ignored leader could win is none.
+    let others =
+        status.voters.iter().filter(|voter| ![Some(me), node.raft.ignored_leader()].contains(&Some(**voter)));
+    let answers = join_all(others.map(|voter| ask(*voter))).await;
     let mut known_era = era(status.term).max(era_of(last));
     let own = Polled { last, integrity: Some(continuity.integrity()), granted: true };
     let mut polled = BTreeMap::from([(me, own)]);

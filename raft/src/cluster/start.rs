@@ -2,7 +2,7 @@
 //! the membership to the links.
 
 use super::files::{Files, Opener};
-use super::{recovery, *};
+use super::{recovery, stalled_leader, *};
 use crate::continuity::Continuity;
 use crate::task::SpawnBoxed;
 
@@ -74,6 +74,7 @@ pub(crate) async fn start(
     let mut tasks = JoinSet::new();
     tasks.spawn_boxed(maintenance::take_snapshots(Arc::downgrade(&inner)));
     tasks.spawn_boxed(recovery::run(Arc::downgrade(&inner)));
+    tasks.spawn_boxed(stalled_leader::run(Arc::downgrade(&inner)));
     let members = inner.published.members_changed();
     let raft_members = inner.raft.membership_changes();
     tasks.spawn_boxed(track_membership(Arc::downgrade(&inner), members, raft_members));

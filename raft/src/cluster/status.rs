@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Cluster;
+use super::{Cluster, Inner};
 use crate::progress::SnapshotProgress;
 use crate::state::NodeId;
 use crate::timing::Timing;
@@ -11,6 +11,9 @@ use crate::transport::{Lane, LinkError};
 use crate::types::LogActivity;
 
 impl Cluster {
+    /// An echo of this length exceeds what Ethernet carries, so that a segment is as large as the MTU of both ends allows.
+    pub const LARGE_ECHO_LEN: usize = 2_000;
+
     /// Returns whether the node's actors are running; see `follow_members`.
     pub fn is_started(&self) -> bool {
         self.inner.progress.is_started()
@@ -32,7 +35,7 @@ impl Cluster {
             last_log: status.last_log.unwrap_or(0),
             committed: status.committed.unwrap_or(0),
             applied: status.applied.unwrap_or(0),
-            received_bytes: inner.links.appended_bytes() + inner.progress.snapshot_bytes(),
+            received_bytes: inner.received_bytes(),
             writes: inner.raft.writes.waiting(),
             proposals: inner.progress.proposals.waiting().filter(|_| !is_transferring),
         }
@@ -41,11 +44,7 @@ impl Cluster {
     /// Sends `len` bytes to `node` over TCP, and waits for the response. It uses the lane of the snapshots, so that lost
     /// segments delay no other message.
     pub async fn echo(&self, node: NodeId, len: usize, timeout: Duration) -> Result<(), LinkError> {
-        let peer = self.inner.membership.borrow().get(&node).cloned();
-        let link = peer.and_then(|peer| self.inner.links.link(node, &peer, Lane::Snapshot));
-        link.ok_or_else(|| LinkError::Unreachable(format!("no link to node {node}")))?
-            .echo(len, timeout)
-            .await
+        self.inner.echo(node, len, timeout).await
     }
 
     /// On the leader, returns the last log index that each member has acknowledged as durable. Empty on other nodes.
@@ -60,5 +59,20 @@ impl Cluster {
 
     pub fn timing(&self) -> Timing {
         self.inner.timing
+    }
+}
+
+impl Inner {
+    pub(super) async fn echo(&self, node: NodeId, len: usize, timeout: Duration) -> Result<(), LinkError> {
+        let peer = self.membership.borrow().get(&node).cloned();
+        let link = peer.and_then(|peer| self.links.link(node, &peer, Lane::Snapshot));
+        link.ok_or_else(|| LinkError::Unreachable(format!("no link to node {node}")))?
+            .echo(len, timeout)
+            .await
+    }
+
+    /// Returns the bytes of entries and snapshots that have arrived, including incomplete ones.
+    pub(super) fn received_bytes(&self) -> u64 {
+        self.links.appended_bytes() + self.progress.snapshot_bytes()
     }
 }
