@@ -55,8 +55,8 @@ struct Inner {
     echoes: ArcSwap<BTreeMap<NodeId, Symptoms>>,
     /// See `Observations::is_saturated`.
     saturated: AtomicBool,
-    /// The shortest round trip to any peer since the network checks last took it, or `u64::MAX`.
-    shortest_round_trip_ms: AtomicU64,
+    /// The shortest round trip to each peer since the network checks last took them. The mesh thread never waits for it.
+    shortest_round_trips: parking_lot::Mutex<BTreeMap<NodeId, u64>>,
     /// A fence grant keeps other nodes from acknowledging this node.
     fenced: AtomicBool,
     /// This node is not acknowledged by a majority.
@@ -73,7 +73,7 @@ impl PeerMonitor {
     /// Creates a monitor that knows no peers until heartbeats start.
     pub fn new(suspect_ms: u64, probe_ms: u64) -> PeerMonitor {
         let detector = Mutex::new(Detector::new(suspect_ms, probe_ms));
-        PeerMonitor(Arc::new(Inner { detector, shortest_round_trip_ms: u64::MAX.into(), ..Inner::default() }))
+        PeerMonitor(Arc::new(Inner { detector, ..Inner::default() }))
     }
 
     /// Makes `liveness` name the gateways whose settings are unfit.
@@ -157,10 +157,9 @@ impl PeerMonitor {
         self.0.saturated.store(saturated, Ordering::Relaxed);
     }
 
-    /// Returns the shortest round trip to any peer since the last call, in milliseconds, if one has responded.
-    pub fn take_shortest_round_trip(&self) -> Option<u64> {
-        let ms = self.0.shortest_round_trip_ms.swap(u64::MAX, Ordering::Relaxed);
-        (ms != u64::MAX).then_some(ms)
+    /// Returns the shortest round trip to each peer that has responded since the last call, in milliseconds.
+    pub fn take_shortest_round_trips(&self) -> BTreeMap<NodeId, u64> {
+        std::mem::take(&mut self.0.shortest_round_trips.lock())
     }
 
     pub fn echoes(&self) -> Arc<BTreeMap<NodeId, Symptoms>> {
@@ -256,8 +255,11 @@ impl PeerMonitor {
 
     /// Records a heartbeat round. Called by the mesh thread.
     pub fn record_round(&self, isolated: bool, own: OwnStatus) {
-        let nearest_ms = own.lease.round_trips.values().copied().min().unwrap_or(u64::MAX);
-        self.0.shortest_round_trip_ms.fetch_min(nearest_ms, Ordering::Relaxed);
+        if let Some(mut shortest) = self.0.shortest_round_trips.try_lock() {
+            for (&node, &ms) in &own.lease.round_trips {
+                shortest.entry(node).and_modify(|it| *it = ms.min(*it)).or_insert(ms);
+            }
+        }
         self.0.own.store(Arc::new(own));
         self.publish(&self.lock());
         self.0.rounds.fetch_add(1, Ordering::Relaxed);

@@ -4,6 +4,9 @@
 //! that queue is short, the device still receives about as much as it ever did without loss, or sends much more.
 
 use std::cell::OnceCell;
+use std::collections::BTreeMap;
+
+use raft::state::NodeId;
 
 /// Rounds between samples while no probe is lost, and the rounds for which a sign of saturation counts.
 const SAMPLE_ROUNDS: u64 = 5;
@@ -69,26 +72,30 @@ impl Congestion {
 pub struct ClusterCongestion {
     directions: [Congestion; 2],
     had_loss: [bool; 2],
-    /// The shortest round trip. It rises slowly, so that it follows a change of the network.
-    empty_queue_us: Option<u64>,
+    /// The shortest round trip to each peer. It rises slowly, so that it follows a change of the network.
+    empty_queue_us: BTreeMap<NodeId, u64>,
     /// The last counters, and the rounds since they were read.
     counters: Option<([u64; 2], u64)>,
     is_fast: bool,
 }
 
 impl ClusterCongestion {
-    /// Returns whether the device is saturated. `round_trip_ms` is the shortest one of the round: a full queue delays
-    /// every probe, and a busy host only some.
+    /// Returns whether the device is saturated. `round_trips_ms` has the shortest one of the round to each peer that has
+    /// responded: a full queue delays every probe, and a busy host only some.
     pub fn round(
         &mut self,
         has_loss: [bool; 2],
-        round_trip_ms: u64,
+        round_trips_ms: &BTreeMap<NodeId, u64>,
         traffic: impl Fn() -> Option<[u64; 2]>,
     ) -> bool {
-        let round_trip_us = round_trip_ms * 1_000;
         let rise_us = if has_loss == [false; 2] { RISE_US } else { 0 };
-        let empty_queue_us = self.empty_queue_us.map_or(round_trip_us, |us| round_trip_us.min(us + rise_us));
-        self.empty_queue_us = Some(empty_queue_us);
+        let delay_us = |(&node, &ms): (&NodeId, &u64)| {
+            let round_trip_us = ms * 1_000;
+            let empty_queue_us = self.empty_queue_us.entry(node).or_insert(round_trip_us);
+            *empty_queue_us = round_trip_us.min(*empty_queue_us + rise_us);
+            round_trip_us - *empty_queue_us
+        };
+        let least_delay_us = round_trips_ms.iter().map(delay_us).min();
 
         let had_loss = std::mem::replace(&mut self.had_loss, has_loss);
         let read = OnceCell::new();
@@ -97,7 +104,7 @@ impl ClusterCongestion {
             self.directions[at].round(has_loss[at], had_loss[at], || read.get_or_init(&traffic).map(one_way))
         });
         self.measure_rate(read.into_inner().flatten());
-        let is_queueing = has_loss.contains(&true) && round_trip_us >= empty_queue_us + QUEUEING_US;
+        let is_queueing = has_loss.contains(&true) && least_delay_us >= Some(QUEUEING_US);
         is_queueing || self.is_fast && has_full_rate.contains(&true)
     }
 
@@ -116,16 +123,19 @@ mod tests {
 
     #[test]
     fn loss_between_nodes_is_saturation_only_with_a_queue_or_at_a_high_rate() {
-        for (what, has_loss, received, round_trip_ms, expected) in [
-            ("a full queue", [true, true], 1, 20, true),
-            ("no queue", [true, true], RATE_MIN, 1, false),
-            ("a high rate", [true, true], FAST_RATE, 1, true),
-            ("loss in the other direction", [false, true], FAST_RATE, 1, false),
+        let (near, far) = (NodeId(1), NodeId(2));
+        for (what, has_loss, received, round_trip, expected) in [
+            ("a full queue", [true, true], 1, (near, 20), true),
+            ("no queue", [true, true], RATE_MIN, (near, 1), false),
+            ("only a distant peer responds", [true, true], 1, (far, 25), false),
+            ("a high rate", [true, true], FAST_RATE, (near, 1), true),
+            ("loss in the other direction", [false, true], FAST_RATE, (near, 1), false),
         ] {
             let mut congestion = ClusterCongestion::default();
-            congestion.round([false; 2], 1, || None);
-            let rounds =
-                (0..5).map(|round| congestion.round(has_loss, round_trip_ms, || Some([round * received, 0])));
+            congestion.round([false; 2], &[(near, 1), (far, 25)].into(), || None);
+            let rounds = (0..5).map(|round| {
+                congestion.round(has_loss, &[round_trip].into(), || Some([round * received, 0]))
+            });
             assert_eq!(Vec::from_iter(rounds)[4], expected, "{what}");
         }
     }

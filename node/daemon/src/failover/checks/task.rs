@@ -151,11 +151,11 @@ impl Checks {
     async fn round(&mut self) {
         self.round += 1;
         let has_loss = self.ctx.monitor.judgement().loses_on_all_links;
-        let nearest_ms = self.ctx.monitor.take_shortest_round_trip();
+        let round_trips = self.ctx.monitor.take_shortest_round_trips();
         let traffic = || self.network.cluster_traffic();
         self.ctx
             .monitor
-            .set_saturated(nearest_ms.is_some_and(|ms| self.congestion.round(has_loss, ms, traffic)));
+            .set_saturated(!round_trips.is_empty() && self.congestion.round(has_loss, &round_trips, traffic));
         let (state, me) = (self.ctx.cluster.state(), self.ctx.cluster.node());
         let is_alive = |member: &&Member| self.ctx.monitor.state(member.id) == Some(PeerState::Alive);
         let others: Vec<&Member> = state.members().gateways().filter(is_alive).collect();

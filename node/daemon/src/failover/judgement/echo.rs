@@ -12,9 +12,6 @@ use tokio::task::JoinSet;
 use super::{SYMPTOM_ROUNDS, Symptoms};
 use crate::failover::monitor::PeerMonitor;
 
-/// More than Ethernet carries, so that a segment is as large as the MTU of both ends allows.
-const ECHO_LEN: usize = 2_000;
-
 /// The interval after a success and after a failure, in rounds.
 const INTERVAL_ROUNDS: (u32, u32) = (32, 4);
 
@@ -44,7 +41,7 @@ async fn probe(cluster: Cluster, monitor: PeerMonitor, node: NodeId, round: Dura
     while cluster.membership().borrow().contains_key(&node) {
         let has_room = monitor.own_status().pacing.interval(node) <= u64::from(INTERVAL_ROUNDS.0);
         // Only a large ping can show that a fault has ended.
-        let len = if has_room || !has_worked { ECHO_LEN } else { 0 };
+        let len = if has_room || !has_worked { Cluster::LARGE_ECHO_LEN } else { 0 };
         let mut echo = pin!(cluster.echo(node, len, cluster.timing().proposal));
         let overdue = round * OVERDUE_ROUNDS + monitor.longest_round_trip();
         let result = match tokio::time::timeout(overdue, &mut echo).await {

@@ -55,9 +55,9 @@ const PATIENCE_MS: u64 = 32_000;
 /// This node's conclusions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Judgement {
-    /// The members that were blamed recently. They get no segments and no leadership.
+    /// The members that were blamed recently, or whose link to the leader fails. They get no segments and no leadership.
     pub suspects: BTreeSet<NodeId>,
-    /// Those among them that run, and whose fault has lasted.
+    /// The blamed members that run, and whose fault has lasted.
     pub faulty: BTreeMap<NodeId, Fault>,
     /// The node to which the leader should transfer the leadership.
     pub next_leader: Option<NodeId>,
@@ -275,7 +275,7 @@ impl Judge {
             blame.rounds += 1;
             let found = comparison.and_then(|it| Some((it.best, *it.accused.get(&node)?)));
             // The takeover from a peer that is down does not wait for this. A fault from before outlasts its restart.
-            let is_down = node != self.me && found.is_some_and(|(_, symptoms)| symptoms.any(Symptoms::DOWN));
+            let is_down = seen.down.contains(&node) && found.is_some_and(|(_, it)| it.any(Symptoms::DOWN));
             if !is_down {
                 // TCP's backoff can double an outage that the lease covers.
                 let growth_ms = self.peers.get(&node).map_or(seen.growth_ms, Peer::growth_ms);
@@ -299,6 +299,10 @@ impl Judge {
         }
         self.blames.retain(|node, blame| blame.finding.level > 0 && seen.members.get(*node).is_some());
         judgement.suspects = self.blames.keys().copied().collect();
+        // Another node may be found the better leader, and blame none. Until it leads, the links of this one count.
+        let leader = leader.filter(|leader| !self.blames.contains_key(leader));
+        let of_leader = judgement.failed_links.iter().filter(|(end, _)| Some(*end) == leader);
+        judgement.suspects.extend(of_leader.map(|(_, peer)| *peer));
     }
 
     /// Returns the node to which the leader should transfer the leadership.

@@ -165,6 +165,18 @@ fn only_the_node_that_explains_all_failures_is_faulty() {
 }
 
 #[test]
+fn node_with_a_faulty_link_to_the_leader_gets_no_segments_until_another_leads() {
+    let leader = Judges::new(false).run(ROUNDS, &[Loss(C, A, 3)]).remove(&A).unwrap();
+    assert_eq!((leader.next_leader, leader.faulty.len(), leader.suspects), (Some(B), 0, [C].into()));
+}
+
+#[test]
+fn leader_is_faulty_for_a_node_that_hears_it_although_the_best_one_does_not() {
+    let judgement = Judges::new(false).run(ROUNDS, &[Udp(A, B), Loss(C, A, 3)]).remove(&C).unwrap();
+    assert_eq!(Vec::from_iter(judgement.faulty.into_keys()), [A]);
+}
+
+#[test]
 fn leader_that_is_cut_off_hands_over_by_way_of_the_witness() {
     for link in [&[Tcp(A, B)][..], &[Udp(B, A)], &[Udp(B, A), Udp(A, B), Tcp(A, B), Tcp(B, A)]] {
         // B cannot commit the end of its own fault.
