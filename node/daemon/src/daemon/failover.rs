@@ -140,10 +140,6 @@ pub async fn start(
         settings: node.settings.clone(),
     };
     node.spawn("takeover", takeovers.run());
-    node.spawn(
-        "echo",
-        echo::run(cluster.clone(), peer_monitor.clone(), Duration::from_millis(timing.probe_ms)),
-    );
     node.spawn("leadership", leadership::run(cluster.clone(), peer_monitor.clone()));
     node.spawn("fault-health", faults::watch(cluster.clone(), peer_monitor.clone(), ctx.observe.clone()));
     node.spawn("election", election::run(cluster, ctx.rpc.clone(), peer_monitor.clone()));
@@ -164,8 +160,11 @@ pub async fn start(
     Ok(())
 }
 
-/// Starts the network checks of a gateway. They need no majority.
+/// Starts what needs no majority: the probes over TCP, and the network checks of a gateway.
 pub fn start_checks(node: &Node, ctx: &NodeContext) {
+    let round = Duration::from_millis(node.config.timing.probe_ms);
+    node.spawn("echo", echo::run(ctx.cluster.clone(), ctx.monitor.clone(), round));
+    election::starting::register_handler(&ctx.rpc, ctx.monitor.clone());
     let Some((network, impaired)) = node.network.lock().unwrap_or_else(PoisonError::into_inner).take() else {
         return;
     };

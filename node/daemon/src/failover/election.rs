@@ -14,6 +14,8 @@
 //! Raft's own timeouts remain as a fallback, so a wrong decision here only costs time. Nothing in pontoon relies on the
 //! Raft leader's lease: owners have their own (`lease`), and all leader decisions go through the log.
 
+pub mod starting;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,10 +81,22 @@ async fn until_silent(monitor: PeerMonitor, node: NodeId) {
 pub async fn run(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
     let candidate_seen = CandidateSeen::default();
     register_handler(cluster.clone(), &rpc, monitor.clone(), candidate_seen.clone());
+    tokio::select! {
+        () = replace_failed_leaders(&cluster, &rpc, &monitor, candidate_seen) => {}
+        () = starting::replace_unreachable_leaders(&cluster, &rpc, &monitor) => {}
+    }
+}
+
+async fn replace_failed_leaders(
+    cluster: &Cluster,
+    rpc: &Rpc,
+    monitor: &PeerMonitor,
+    candidate_seen: CandidateSeen,
+) {
     let mut changes = monitor.subscribe();
     while changes.changed().await.is_ok() {
-        while let Some((leader, peer_state)) = dead_leader(&cluster, &monitor) {
-            let (state, liveness) = (cluster.state(), monitor.liveness(&cluster));
+        while let Some((leader, peer_state)) = dead_leader(cluster, monitor) {
+            let (state, liveness) = (cluster.state(), monitor.liveness(cluster));
             let is_adaptive = state.has_adaptive_timing();
             let mut rivals = cluster.status().voters;
             let vote_arrival = if !is_adaptive {
@@ -102,9 +116,14 @@ pub async fn run(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
                     tokio::time::sleep_until(seen_at + CANDIDATE_WAIT).await;
                 }
             }
+            let can_confirm = |voter: &NodeId| {
+                monitor.state(*voter) == Some(PeerState::Alive)
+                    && (is_adaptive || state.members().is_witness(*voter))
+            };
             let is_certain = peer_state == PeerState::Gone
-                || ((is_adaptive || rank == 0) && confirm_silence(&cluster, &rpc, &monitor, leader).await);
-            if dead_leader(&cluster, &monitor) != Some((leader, peer_state)) {
+                || ((is_adaptive || rank == 0)
+                    && confirm_silence(cluster, rpc, monitor, leader, can_confirm).await);
+            if dead_leader(cluster, monitor) != Some((leader, peer_state)) {
                 continue;
             }
             let campaign =
@@ -117,15 +136,17 @@ pub async fn run(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
     }
 }
 
-/// Returns whether a majority of the voters, including this node, finds `leader` silent.
-async fn confirm_silence(cluster: &Cluster, rpc: &Rpc, monitor: &PeerMonitor, leader: NodeId) -> bool {
-    let (state, status) = (cluster.state(), cluster.status());
+/// Returns whether a majority of the voters, including this node, finds `leader` silent. Asks those that `can_confirm`.
+async fn confirm_silence(
+    cluster: &Cluster,
+    rpc: &Rpc,
+    monitor: &PeerMonitor,
+    leader: NodeId,
+    can_confirm: impl Fn(&NodeId) -> bool,
+) -> bool {
+    let status = cluster.status();
     let is_majority = |nodes: &BTreeSet<NodeId>| {
         status.voter_sets.iter().all(|set| set.intersection(nodes).count() > set.len() / 2)
-    };
-    let can_confirm = |voter: &NodeId| {
-        monitor.state(*voter) == Some(PeerState::Alive)
-            && (state.has_adaptive_timing() || state.members().is_witness(*voter))
     };
     let request = &SilenceRequest { node: leader.0, last_log: status.last_log.unwrap_or(0) };
     let timeout = SILENCE_TIMEOUT + monitor.longest_round_trip();

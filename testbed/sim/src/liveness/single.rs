@@ -7,7 +7,7 @@ use raft::state::Draining;
 use super::service::Service;
 use crate::filter::{Drops, Filter};
 use crate::network::Host;
-use crate::profile::scaled;
+use crate::profile::{scaled, timing};
 use crate::rng::SimRng;
 use crate::world::World;
 
@@ -72,6 +72,8 @@ enum Operation {
     Join,
     /// Of the faulty node.
     Restart,
+    /// Of a healthy node that has stopped when the fault began. It may complete the majority.
+    Start,
 }
 
 /// One run.
@@ -105,7 +107,8 @@ impl Case {
         let (fault, role) = product[(seed * STRIDE % product.len() as u64) as usize];
         let operation = match role {
             Role::Newcomer => Operation::None,
-            _ => [Operation::None, Operation::Drain, Operation::Join, Operation::Restart][rng.index(4)],
+            _ => [Operation::None, Operation::Drain, Operation::Join, Operation::Restart, Operation::Start]
+                [rng.index(5)],
         };
         let voters = if role == Role::Newcomer { [1, 2, 3][rng.index(3)] } else { [3, 3, 5][rng.index(3)] };
         let steering = match rng.index(20) {
@@ -157,6 +160,11 @@ impl World {
             }
         }
         let mut bound_ms = scaled(if is_own { OWN_BOUND_MS } else { BOUND_MS });
+        if case.operation == Operation::Start {
+            // A node that starts sends no probes, so a leader that keeps it from starting is found only by this timeout. A
+            // failed transfer may precede it, and the takeover follows it.
+            bound_ms += timing().raft.lag_max().as_millis() as u64 + scaled(BOUND_MS);
+        }
         service.run(self, BOUND_MS);
         // A grown lease adds its time: once to the takeover, and twice to the patience with a connection.
         let growth = self.members().map(|(_, it)| it.node.peer_monitor.own_status().lease.growth_ms).max();
@@ -231,11 +239,21 @@ impl World {
                 filters.push(Filter { from: victim, to: peer, network, drops });
             }
         }
-        (extent == Extent::OnePeer).then(|| peers[0])
+        // A witness gets no large datagrams, so beside it their loss can be the fault of a single link.
+        let is_affected = |peer: &Host| drops != Drops::SomeLarge || !self.hosts[*peer].witness;
+        match peers.into_iter().filter(is_affected).collect::<Vec<_>>()[..] {
+            [peer] if extent == Extent::OnePeer || drops == Drops::SomeLarge => Some(peer),
+            _ => None,
+        }
     }
 
     /// Starts the operation of `case`, before or after the cluster has reacted. Returns the machine that it drains.
     fn operate(&mut self, case: Case, victim: Host, service: &mut Service) -> Option<Host> {
+        if case.operation == Operation::Start {
+            let healthy: Vec<Host> = (0..case.voters).filter(|host| *host != victim).collect();
+            let host = healthy[self.rng.index(healthy.len())];
+            self.hosts[host].kill(self.now);
+        }
         if case.operation != Operation::None {
             let delay_ms = self.rng.between(0, BOUND_MS);
             service.run(self, delay_ms);
