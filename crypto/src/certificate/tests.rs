@@ -7,6 +7,7 @@ use rcgen::{
 
 use super::*;
 
+#[allow(dead_code, reason = "each crate uses a part of it")]
 #[path = "../../../testbed/net/src/ca.rs"]
 pub(crate) mod ca;
 

@@ -61,6 +61,18 @@ impl Ca {
         Ca { issuer: Issuer::new(params, key), certificate }
     }
 
+    /// Returns a cross-certificate of `other` for the key of this CA, which is called `name`.
+    pub fn certified_by(
+        &self,
+        name: &str,
+        other: &Ca,
+        customize: impl FnOnce(&mut CertificateParams),
+    ) -> String {
+        let mut params = ca_params(name);
+        customize(&mut params);
+        pem("CERTIFICATE", params.signed_by(self.issuer.key(), &other.issuer).expect("a certificate").der())
+    }
+
     /// Issues a certificate for `common_name` with the alternative `names`: host names, user@host, or addresses.
     pub fn issue(&self, common_name: &str, names: &[&str], key: Key) -> Issued {
         self.issue_with(common_name, names, key, |_| {})

@@ -3,6 +3,7 @@
 //! Errors in a file are reported at the key that references it. Validity periods depend on the date, so only `check`
 //! and `config apply` check them: nodes must derive the same policy whenever they compile it.
 
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -360,7 +361,15 @@ impl<'a> Compiler<'a> {
             self.notes.error(Code::File, &cert.span, text);
             return None;
         }
-        for certificate in needed_of(&credential.chain, self.context.now_s.unwrap_or_default()) {
+        let now_s = self.context.now_s.unwrap_or_default();
+        let mut chain = Cow::Borrowed(&credential.chain[..]);
+        if chain[1..].iter().any(|ca| ca.valid.1 < now_s) {
+            // The file's roots are not sent, but each replaces an expired cross-certificate of its key.
+            chain.to_mut().extend(
+                self.certificates(&cert).into_iter().filter(|it| it.is_self_issued() && it.valid.1 >= now_s),
+            );
+        }
+        for certificate in needed_of(&chain, now_s) {
             self.check_validity(certificate, &cert, true);
         }
         let own = credential.certificate();

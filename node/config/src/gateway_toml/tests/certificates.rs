@@ -126,6 +126,14 @@ fn certificate_errors_are_reported_at_reference() {
         // The policy that a node derives must not depend on the date.
         assert!(compile(&source, 1).is_ok(), "{expected}");
     }
+    let cross = root.certified_by("corp", &Ca::root("former"), |params| {
+        params.not_after = rcgen::date_time_ymd(2025, 1, 1)
+    });
+    for (rest, is_refused) in [("", true), (&root.certificate[..], false)] {
+        let chain = [&own.certificate[..], &cross, rest].concat();
+        let source = source(STAFF, &[("corp-ca.pem", ca), ("gw.pem", &chain), ("gw.key", &own.key)]);
+        assert_eq!(diagnose(&source).concat().contains("expired on"), is_refused, "a cross-certificate");
+    }
     let cases = [
         (
             "[authorities.corp]\nfile = \"corp-ca.pem\"\n",
