@@ -96,8 +96,8 @@ fn examine_node(path: &Path) -> Result<Report, UserError> {
             |at: &usize| !report.text[..*at].rsplit('\n').next().is_some_and(|it| it.contains('#'));
         let at = report.text.match_indices(KEY).map(|(at, _)| at).find(is_setting);
         let span = at.map_or(0..0, |at| at..at + KEY.len());
-        let found =
-            Diagnostic::error(Code::File, span, problem).help("the API cannot start with these files");
+        let found = Diagnostic::error(Code::File, span, problem)
+            .help("clients of the API cannot connect with these files");
         report.diagnostics.push(Diagnostic { level: Level::Warning, ..found });
         report.diagnostics.sort_by_key(|it| it.span.start);
     }

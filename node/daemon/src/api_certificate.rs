@@ -11,6 +11,8 @@ use crypto::container::{Contents, put_leaf_first};
 use ipsec::types::Millis;
 use node_api::error::{UserError, describe_io_error};
 use node_config::NodeConfig;
+use node_config::crl_cache::local_time_s;
+use node_config::expiry::Expiry;
 use node_control::ControlResult;
 use node_observe::{HealthCode, Observe};
 use raft::state::State;
@@ -20,6 +22,8 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::version::TLS13;
+
+use crate::revocation::health::format_time;
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 const FILE_LEN_MAX: u64 = 1 << 20;
@@ -50,9 +54,11 @@ impl ApiCertificates {
     /// Reads the files. If they are unusable, it raises a health code and keeps the previous certificate.
     pub async fn reload(&self, files: &[PathBuf; 2], observe: &Observe) {
         match read_config(files).await {
-            Ok(config) => {
+            Ok((config, invalidity)) => {
                 *self.loaded.lock().await = Some(config);
-                observe.clear(HealthCode::ApiCertificate);
+                observe.check(HealthCode::ApiCertificate, invalidity.is_some(), || {
+                    invalidity.unwrap_or_default()
+                });
             }
             Err(error) => observe.raise(HealthCode::ApiCertificate, describe(error)),
         }
@@ -105,7 +111,9 @@ pub fn files(node: &NodeConfig) -> Option<&[PathBuf; 2]> {
 pub fn problem(node: &NodeConfig) -> Option<String> {
     let files = files(node)?;
     let runtime = tokio::runtime::Builder::new_current_thread().build().ok()?;
-    runtime.block_on(read_config(files)).err().map(describe)
+    runtime
+        .block_on(read_config(files))
+        .map_or_else(|error| Some(describe(error)), |(_, invalidity)| invalidity)
 }
 
 fn describe(UserError { what, why, .. }: UserError) -> String {
@@ -116,10 +124,15 @@ pub fn no_state() -> UserError {
     UserError::failed("this node has not received the cluster state yet")
 }
 
-async fn read_config([chain, key]: &[PathBuf; 2]) -> ControlResult<Arc<ServerConfig>> {
-    let chain = read(chain).await?.certificates.iter().map(|it| it.as_der().to_vec().into()).collect();
+/// Also describes a certificate that has expired or is not valid yet. It is still served, because a client may pin it.
+async fn read_config([chain, key]: &[PathBuf; 2]) -> ControlResult<(Arc<ServerConfig>, Option<String>)> {
+    let certificates = read(chain).await?.certificates;
+    let expiry = certificates.first().and_then(|leaf| Expiry::of(leaf, local_time_s(), format_time));
+    let invalidity = expiry.filter(|it| !it.is_valid).map(|it| format!("api_cert: {}", it.text));
+    let chain = certificates.iter().map(|it| it.as_der().to_vec().into()).collect();
     let der = read(key).await?.key.and_then(|pem| PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok());
-    server_config(chain, der.ok_or_else(|| UserError::usage(format!("{} contains no key", key.display())))?)
+    let der = der.ok_or_else(|| UserError::usage(format!("{} contains no key", key.display())))?;
+    Ok((server_config(chain, der)?, invalidity))
 }
 
 pub async fn read(path: &std::path::Path) -> ControlResult<Contents> {
@@ -148,4 +161,26 @@ fn server_config(
         .map_err(|error| {
             UserError::usage("api_cert and api_key are not a certificate and its key").why(error)
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ca::{Ca, Key};
+
+    #[tokio::test]
+    async fn expired_certificate_is_served_and_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = ["api.pem", "api.key"].map(|name| dir.path().join(name));
+        for (year, is_reported) in [(2021, true), (2121, false)] {
+            let issued = Ca::root("corp").issue_with("api", &["api.example.org"], Key::P256, |params| {
+                params.not_before = rcgen::date_time_ymd(2020, 1, 1);
+                params.not_after = rcgen::date_time_ymd(year, 1, 1);
+            });
+            std::fs::write(&files[0], issued.certificate).unwrap();
+            std::fs::write(&files[1], issued.key).unwrap();
+            let (_, invalidity) = read_config(&files).await.unwrap();
+            assert_eq!(invalidity.is_some_and(|text| text.contains("expired on")), is_reported, "{year}");
+        }
+    }
 }
