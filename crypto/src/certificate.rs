@@ -270,7 +270,8 @@ pub enum CredentialError {
 
 impl Credential {
     /// Loads a PEM chain and a PEM key. The first certificate must match the key. Roots among the others are dropped,
-    /// because a peer that trusts a root already has it.
+    /// because a peer that trusts a root already has it. Of several certificates of one CA, the one that expires last goes
+    /// first, because strongSwan tries only that.
     pub fn from_pem(certificates: &[u8], key: &[u8]) -> Result<Credential, CredentialError> {
         let chain = Certificate::from_pem(certificates).map_err(|_| CredentialError::Certificate)?;
         let key = SigningKey::from_pem(key).map_err(CredentialError::Key)?;
@@ -279,7 +280,13 @@ impl Credential {
         }
         let ca_key_hashes = chain[1..].iter().map(|ca| sha1(&[&ca.spki])).collect();
         let mut at = 0..;
-        let chain = chain.into_iter().filter(|it| at.next() == Some(0) || !it.is_self_issued()).collect();
+        let mut chain =
+            Vec::from_iter(chain.into_iter().filter(|it| at.next() == Some(0) || !it.is_self_issued()));
+        let cas = Vec::from_iter(chain[1..].iter().map(IssuerId::of));
+        chain[1..].sort_by_cached_key(|ca| {
+            let id = IssuerId::of(ca);
+            (cas.iter().position(|it| *it == id), std::cmp::Reverse(ca.valid.1))
+        });
         Ok(Credential { chain, key, ca_key_hashes })
     }
 

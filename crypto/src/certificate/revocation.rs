@@ -225,7 +225,7 @@ struct CrlTable {
     unchecked: Vec<Arc<Unchecked>>,
     /// Newest first.
     tolerated: Vec<Tolerated>,
-    spare_points: BTreeMap<IssuerId, SparePoints>,
+    spare_points: BTreeMap<(IssuerId, Vec<String>), SparePoints>,
     /// The number of changes to `lists`, `cas` and `revoked`.
     changes: u64,
 }

@@ -97,6 +97,8 @@ struct Entry {
     asked_at: i64,
     /// Whether the last question was answered.
     is_answered: bool,
+    /// Whether it has gone to only some responders of the CA.
+    is_partial: bool,
 }
 
 impl Statuses {
@@ -129,7 +131,15 @@ impl Statuses {
             .max_by_key(|it| (it.this_update, it.is_revoked));
         let is_revoked = |status: Option<OcspStatus>| status.is_some_and(|it| it.is_revoked);
         table.changes += u64::from(is_revoked(status) && !is_revoked(known));
-        table.entries.insert(link.clone(), Entry { status, asked_at: now, is_answered: answer.is_some() });
+        table.entries.insert(
+            link.clone(),
+            Entry { status, asked_at: now, is_answered: answer.is_some(), is_partial: false },
+        );
+    }
+
+    /// Notes that the last question has left out responders of the CA, which a tunnel should ask soon.
+    pub fn mark_partial(&self, link: &PathLink) {
+        self.table().entries.entry(link.clone()).and_modify(|entry| entry.is_partial = true);
     }
 
     /// Notes that a decision has depended on this certificate's status.
@@ -200,6 +210,7 @@ impl Table {
             }
             // The status has expired since it was received.
             None if entry.is_answered && entry.status.is_some_and(|it| entry.asked_at < it.next_update) => 0,
+            None if entry.is_partial => AUTHENTICATION_RETRY_S,
             None => retry_s,
         };
         entry.asked_at.saturating_add(pause)

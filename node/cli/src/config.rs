@@ -18,6 +18,7 @@ use node_api::{
 use node_config::GatewaySource;
 use node_control::call;
 use node_control::config::{discards_settings, is_revision_conflict, revision_conflict};
+use node_pki::directory::Directory;
 
 use super::pki::handover;
 use super::setup::questions::Questions;
@@ -222,10 +223,11 @@ pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, Option<Pat
     Ok((loaded.source, ca_dir))
 }
 
-/// Returns the directory with the key of the issuing CA, for the configuration in the file `path`.
+/// Returns the directory with the key of the issuing CA, for the configuration in the file `path`, unless it is that of another CA.
 pub fn ca_dir(path: &Path, gateway: &Gateway) -> Option<PathBuf> {
-    let key = Path::new(".").join(path.parent()?).join(&gateway.issuing_ca.as_ref()?.key_file);
-    key.parent().map(Path::to_owned)
+    let ca = gateway.issuing_ca.as_ref()?;
+    let key = Path::new(".").join(path.parent()?).join(&ca.key_file);
+    key.parent().filter(|dir| Directory::issuer(dir).is_none_or(|id| id == ca.id)).map(Path::to_owned)
 }
 
 pub fn show(shown: &ConfigShown) -> String {

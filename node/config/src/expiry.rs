@@ -1,5 +1,7 @@
 //! Describes a certificate that is not valid or expires soon, for `pontoon check` and for health.
 
+use std::collections::BTreeSet;
+
 use crypto::certificate::{Certificate, IssuerId};
 use ipsec::policy::Identity;
 
@@ -36,17 +38,12 @@ impl Expiry {
     }
 }
 
-/// Returns the certificates of the gateway's `chain` on which clients depend. They pass over a CA's expired certificate if the
-/// chain has a valid one for the same key.
-pub fn needed_of(chain: &[Certificate], now_s: i64) -> impl Iterator<Item = &Certificate> {
-    let is_valid = move |it: &Certificate| (it.valid.0..=it.valid.1).contains(&now_s);
-    let is_leftover = move |ca: &Certificate| {
-        !is_valid(ca)
-            && chain[1..]
-                .iter()
-                .any(|it| it.subject == ca.subject && IssuerId::of(it) == IssuerId::of(ca) && is_valid(it))
-    };
-    chain.iter().take(1).chain(chain.iter().skip(1).filter(move |ca| !is_leftover(ca)))
+/// Returns the certificates of the gateway's `chain` on which clients depend: its own, and the first of each CA.
+pub fn needed_of<'a>(
+    chain: impl IntoIterator<Item = &'a Certificate>,
+) -> impl Iterator<Item = &'a Certificate> {
+    let mut seen = BTreeSet::new();
+    chain.into_iter().filter(move |it| seen.insert(IssuerId::of(it)))
 }
 
 /// Returns the subject or, if that is empty (RFC 5280, 4.1.2.6), the first alternative name.

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use crypto::Secret;
-use crypto::certificate::Certificate;
+use crypto::certificate::{Certificate, Credential};
 use ipsec::policy::{Connection, Identity};
 use node_api::error::UserError;
 
 use crate::diagnostic::Code;
+use crate::expiry::needed_of;
 use crate::model::{Table, Value};
 use crate::source::referenced_files;
 use crate::{Diagnostic, GatewaySource, compile_committed, rejection_error};
@@ -39,8 +40,10 @@ impl GatewaySource {
         let is_gone = |name: &&str| !named.values().any(|names| names.contains(name));
         for (&[chain_file, _], connections) in &named {
             let Some(applied) = self.files.get(chain_file).and_then(leaf) else { continue };
-            let mut candidates: Vec<_> =
-                in_force.iter().filter(|(.., names)| names.contains(&connections[0])).collect();
+            let mut candidates: Vec<_> = in_force
+                .iter()
+                .filter(|(.., names)| names.iter().any(|it| connections.contains(it)))
+                .collect();
             // The connection may have been renamed. Then its identity selects the certificate.
             if candidates.is_empty() {
                 candidates.extend(in_force.iter().filter(|(.., names)| names.iter().any(is_gone)));
@@ -48,10 +51,12 @@ impl GatewaySource {
             if candidates.iter().any(|(leaf, ..)| *leaf == applied) {
                 continue;
             }
-            let renewed = candidates
-                .into_iter()
-                .filter(|(leaf, ..)| was_replaced(&applied, leaf))
-                .find_map(|(_, chain, key, _)| self.with_certificate(chain, key, Some(connections[0])).ok());
+            let renewed = candidates.into_iter().filter(|(leaf, ..)| was_replaced(&applied, leaf)).find_map(
+                |(_, chain, key, names)| {
+                    let name = connections.iter().find(|it| names.contains(it)).unwrap_or(&connections[0]);
+                    self.with_certificate(chain, key, Some(name)).ok()
+                },
+            );
             if let Some(renewed) = renewed {
                 *self = renewed;
                 kept.push(chain_file.to_owned());
@@ -117,7 +122,8 @@ impl GatewaySource {
         let (_, mut diagnostics) = renewed.complete(Path::new(""));
         // The expired certificate of another connection must not keep this one from being renewed.
         let now_s = crate::crl_cache::local_time_s();
-        if certificates.iter().all(|it| (it.valid.0..=it.valid.1).contains(&now_s)) {
+        let sent = Credential::from_pem(chain.as_bytes(), key.as_bytes()).map_or(certificates, |it| it.chain);
+        if needed_of(&sent).all(|it| (it.valid.0..=it.valid.1).contains(&now_s)) {
             diagnostics.retain(|it| it.code != Code::Expired);
         }
         if diagnostics.iter().any(Diagnostic::is_error) {
@@ -202,6 +208,18 @@ mod tests {
         assert!(beside.keep_renewed(&history, None).is_empty(), "a further connection is not a renamed one");
         assert_eq!(applied.keep_renewed(&history, None), ["old.pem"]);
         assert_eq!(applied.files["old.pem"], files["gw.pem"]);
+    }
+
+    #[test]
+    fn further_connection_with_the_same_files_brings_no_certificate_back() {
+        let (a, added) = (["a", "gw.pem", "gw.key"], ["added", "gw.pem", "gw.key"]);
+        let (old, files) = (stored(&[a], ""), with_all_files("").files);
+        let new = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
+        for connections in [[a, added], [added, a]] {
+            let mut applied = GatewaySource { files: old.files.clone(), ..stored(&connections, "") };
+            applied.keep_renewed(&[new.clone(), old.clone()], None);
+            assert_eq!(applied.files["gw.pem"], files["gw.pem"], "{connections:?}");
+        }
     }
 
     #[test]

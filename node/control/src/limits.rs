@@ -10,7 +10,7 @@ use crate::{Audit, Call, ControlResult};
 /// The time for any call. The largest configuration takes two minutes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The concurrent requests that no `events -f` or `wait` can take.
+/// The concurrent requests that no stream, and no call that waits for a peer, can take.
 const RESERVED_SLOTS: usize = 8;
 
 /// The JSON objects and values in a request. Parsed, they take up to 700 and 100 bytes each, however short their text is.
@@ -31,10 +31,11 @@ pub(crate) fn deadline_error(limit: Duration) -> UserError {
 
 /// Refuses a call that only waits, if its `slot` is one of the last.
 pub(crate) fn check_room(call: &Call, slot: &OwnedSemaphorePermit) -> ControlResult<()> {
-    let is_stream = call.waits_ms() > 0 && call.row().audit == Audit::Never;
+    let awaits_peer = matches!(call, Call::Initiate { .. } | Call::Rekey { .. });
+    let is_stream = awaits_peer || call.waits_ms() > 0 && call.row().audit == Audit::Never;
     if is_stream && slot.semaphore().available_permits() < RESERVED_SLOTS {
         return Err(UserError::failed("too many commands are waiting already")
-            .hint("stop some `pontoon events -f` or `pontoon wait` processes, and retry"));
+            .hint("stop some `pontoon events -f`, `wait`, `initiate` or `rekey` processes, and retry"));
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use crypto::Secret;
+use crypto::certificate::IssuerId;
 use node_api::error::{UserError, describe_io_error};
 use node_api::{CertificateRecord, CertificateRequest};
 use raft_state::IssuedCertificate;
@@ -70,6 +71,11 @@ impl Directory {
         files::exists(&path.join(KEY))
     }
 
+    /// Returns the ID of the CA in `path`, if that is usable.
+    pub fn issuer(path: &Path) -> Option<IssuerId> {
+        Some(authority(path).ok()?.id())
+    }
+
     pub fn open(path: &Path) -> Result<Directory, UserError> {
         if !Directory::has_ca(path) {
             return Err(UserError::not_found(format!("there is no CA in {}", path.display()))
@@ -79,9 +85,7 @@ impl Directory {
     }
 
     fn read(path: &Path, lock: File) -> Result<Directory, UserError> {
-        let (certificate, key) = (read(&path.join(CERTIFICATE))?, read(&path.join(KEY))?);
-        let authority = Authority::load(without_bom(&certificate), without_bom(&key))
-            .map_err(|why| UserError::usage(format!("cannot use the CA in {}", path.display())).why(why))?;
+        let authority = authority(path)?;
         let marker =
             Some(path.join(IN_CLUSTER)).filter(|it| files::exists(it)).map(|it| read(&it)).transpose()?;
         let cluster = marker.map(|it| String::from_utf8_lossy(without_bom(&it)).trim().to_owned());
@@ -150,6 +154,12 @@ pub fn lock(path: &Path) -> Result<File, UserError> {
     File::open(path).and_then(|dir| dir.lock().map(|()| dir)).map_err(|error| {
         UserError::failed(format!("cannot lock {}", path.display())).why(describe_io_error(&error))
     })
+}
+
+fn authority(path: &Path) -> Result<Authority, UserError> {
+    let (certificate, key) = (read(&path.join(CERTIFICATE))?, read(&path.join(KEY))?);
+    Authority::load(without_bom(&certificate), without_bom(&key))
+        .map_err(|why| UserError::usage(format!("cannot use the CA in {}", path.display())).why(why))
 }
 
 fn read(path: &Path) -> Result<Secret, UserError> {

@@ -74,7 +74,7 @@ impl Certificates {
         self.table.insert(entry.key(), Arc::new(entry));
     }
 
-    pub(super) fn record(
+    fn record(
         &mut self,
         record: &RecordCertificates,
         expiry: Expiry,
@@ -125,6 +125,18 @@ impl Certificates {
 }
 
 impl State {
+    /// A new record ties the tunnels of its certificate to a user, who may be disabled.
+    pub(super) fn record_certificates(
+        &mut self,
+        record: &RecordCertificates,
+    ) -> Result<(Effect, Vec<Touched>), Refusal> {
+        let new = record.certificates.iter().filter(|it| !self.certificates.table.contains_key(&it.key()));
+        let tunnels =
+            Vec::from_iter(new.flat_map(|it| self.sas.of_certificate(it)).map(|sa| Touched::Ike(sa.spi)));
+        let (effect, touched) = self.certificates.record(record, self.expiry())?;
+        Ok((effect, [touched, tunnels].concat()))
+    }
+
     /// Returns the certificates that the removal of a user at the UTC time `at` revokes, as they would be afterwards.
     pub fn revocations_of(&self, name: &UserName, at: Millis) -> Vec<IssuedCertificate> {
         let now_s = at.0 / 1_000;

@@ -282,7 +282,7 @@ impl State {
                 let revision = self.configurations.add_part(part)?;
                 Ok((revision.map_or(Effect::Done, Effect::Configured), vec![Touched::Configuration]))
             }
-            Command::RecordCertificates(record) => self.certificates.record(record, self.expiry()),
+            Command::RecordCertificates(record) => self.record_certificates(record),
             Command::LearnRoutes(learn) => self.learn_routes(learn),
             Command::ForgetRoutes(connection) => {
                 self.learned.forget(connection);

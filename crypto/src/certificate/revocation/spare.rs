@@ -6,8 +6,8 @@ use super::{IssuerId, Revocations};
 use crate::certificate::Certificate;
 use crate::certificate::trust::URLS_MAX;
 
-/// The most CAs that are recorded between two calls of `take_spare_points`.
-const CAS_MAX: usize = 64;
+/// The most records between two calls of `take_spare_points`.
+const RECORDS_MAX: usize = 64;
 
 /// The CRL URLs in one certificate of a valid path.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub struct SparePoints {
 }
 
 impl Revocations {
-    /// Returns one record for each CA that has had such a certificate since the last call.
+    /// Returns the distinct records since the last call.
     pub fn take_spare_points(&self) -> Vec<SparePoints> {
         std::mem::take(&mut self.0.write().spare_points).into_values().collect()
     }
@@ -35,9 +35,9 @@ impl Revocations {
             return;
         }
         let all = &mut self.0.write().spare_points;
-        if all.len() < CAS_MAX {
-            let new = || SparePoints { urls, issuer: issuer.clone(), anchor };
-            all.entry(IssuerId::of(issuer)).or_insert_with(new);
+        if all.len() < RECORDS_MAX {
+            let key = (IssuerId::of(issuer), urls.clone());
+            all.entry(key).or_insert_with(|| SparePoints { urls, issuer: issuer.clone(), anchor });
         }
     }
 }

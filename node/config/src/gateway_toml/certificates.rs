@@ -3,7 +3,6 @@
 //! Errors in a file are reported at the key that references it. Validity periods depend on the date, so only `check`
 //! and `config apply` check them: nodes must derive the same policy whenever they compile it.
 
-use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -362,14 +361,11 @@ impl<'a> Compiler<'a> {
             return None;
         }
         let now_s = self.context.now_s.unwrap_or_default();
-        let mut chain = Cow::Borrowed(&credential.chain[..]);
-        if chain[1..].iter().any(|ca| ca.valid.1 < now_s) {
-            // The file's roots are not sent, but each replaces an expired cross-certificate of its key.
-            chain.to_mut().extend(
-                self.certificates(&cert).into_iter().filter(|it| it.is_self_issued() && it.valid.1 >= now_s),
-            );
-        }
-        for certificate in needed_of(&chain, now_s) {
+        // The file's roots are not sent, but a client that trusts one needs no cross-certificate of its key.
+        let has_expired_ca = credential.chain[1..].iter().any(|ca| ca.valid.1 < now_s);
+        let in_file = if has_expired_ca { self.certificates(&cert) } else { Vec::new() };
+        let roots = in_file.iter().filter(|it| it.is_self_issued() && it.valid.1 >= now_s);
+        for certificate in needed_of(roots.chain(&credential.chain)) {
             self.check_validity(certificate, &cert, true);
         }
         let own = credential.certificate();

@@ -348,11 +348,8 @@ fn new_conflicts(
 /// Describes the gateway's expired certificates that `new` would bring back, as after a rollback. No client accepts them.
 fn newly_expired(old: &Gateway, new: &Gateway, now_s: i64) -> BTreeSet<String> {
     let expired = |gateway: &Gateway| -> BTreeSet<String> {
-        let own = gateway
-            .connections
-            .iter()
-            .filter_map(|it| it.credential())
-            .flat_map(|it| needed_of(&it.chain, now_s));
+        let own =
+            gateway.connections.iter().filter_map(|it| it.credential()).flat_map(|it| needed_of(&it.chain));
         let expiries =
             own.filter(|it| it.valid.1 < now_s).filter_map(|it| Expiry::of(it, now_s, format_time));
         expiries.map(|expiry| expiry.text).collect()

@@ -255,17 +255,15 @@ impl Updater {
         }
     }
 
-    /// Learns the URLs that `crl` replaces, so that the tunnels have a source without it. They must not take the places of
-    /// needed URLs, so one certificate of each CA counts.
+    /// Learns the URLs that `crl` replaces, so that the tunnels have a source without it. Half of the places stay free for
+    /// the URLs that logins need.
     fn learn_spare_points(&mut self) {
-        let (cache, now_s) = (self.shared.cache().clone(), self.shared.now_s());
+        let (learned, now_s) = (self.shared.cache().learned(), self.shared.now_s());
         for SparePoints { urls, issuer, anchor } in self.gateway.revocations.take_spare_points() {
-            if cache.learned().sources(&self.gateway).iter().any(|it| it.certificates.contains(&issuer)) {
-                continue;
-            }
-            for url in &urls {
-                if self.shared.sources.lock().is_replaced(url, &issuer, &self.gateway, now_s) {
-                    self.learn_url(cache.learned(), url, &issuer, anchor);
+            let sources = self.shared.sources.lock();
+            for url in urls.iter().filter(|url| sources.is_replaced(url, &issuer, &self.gateway, now_s)) {
+                if learned.sources(&self.gateway).len() < POINTS_MAX / 2 {
+                    learned.learn(url, &issuer, anchor);
                 }
             }
         }

@@ -51,6 +51,9 @@ pub(super) async fn answer(shared: Shared, request: Request, permits: Arc<Semaph
         status = ask_other_nodes(&shared, &link).await;
     }
     record(&shared, &link, status);
+    if shared.sources.lock().responders(link.issuer).any(|(url, _)| !missing.responders.contains(url)) {
+        shared.cache().statuses().mark_partial(&link);
+    }
 }
 
 /// Asks the responders again that have failed, and then about the tunnels whose status is due.

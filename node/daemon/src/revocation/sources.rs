@@ -173,16 +173,15 @@ impl Sources {
             && !learned.any(|cached| lists.iter().any(|it| Arc::ptr_eq(it, &cached.list)))
     }
 
-    /// Returns the learned CRL URLs that were never tried, and that nothing needs now.
+    /// Returns the learned CRL URLs that have no CRL, and that nothing needs now.
     pub fn unneeded_urls(&self, gateway: &Gateway, now_s: i64) -> BTreeSet<String> {
         let is_unneeded = |(key, row): &(&Key, &Source)| {
-            let is_tried = row.cached.is_some() || row.requests.failure.is_some();
             // A login that a responder has refused leaves such a URL.
-            let is_unused = row.is_named && !row.is_in_use;
+            let is_unused = row.is_named && !row.is_in_use && row.requests.failure.is_none();
             let is_replaced = |ca| self.is_replaced(key.url(), ca, gateway, now_s);
             matches!(key, Key::Crl(_))
                 && !row.is_configured
-                && !is_tried
+                && row.cached.is_none()
                 && (is_unused || row.of.certificates.iter().all(is_replaced))
         };
         self.rows.iter().filter(is_unneeded).map(|(key, _)| key.url().clone()).collect()

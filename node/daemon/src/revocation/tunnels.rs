@@ -26,7 +26,6 @@ pub(super) async fn follow_records(cluster: Cluster, gateway: CurrentGateway, up
     let (mut applied, mut selection) = (cluster.applied(), gateway.watch_agreed());
     loop {
         gateway.apply_revocations(&cluster.state());
-        // A new record may also tie a certificate to a disabled user.
         updated.notify_one();
         loop {
             tokio::select! {

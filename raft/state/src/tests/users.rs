@@ -143,6 +143,17 @@ fn disabling_closes_sas_and_refuses_earlier_decisions_until_it_is_undone() {
 }
 
 #[test]
+fn late_record_of_a_certificate_touches_its_tunnels() {
+    let mut elsewhere = at_version(3);
+    let login = certified_login(&mut elsewhere, 2, &["anna"], false);
+    let mut world = at_version(3);
+    world.apply_ok(login);
+    let certificates = elsewhere.state.certificates().iter().cloned().collect();
+    let outcome = world.apply(Command::RecordCertificates(RecordCertificates { certificates, at: 0 }));
+    assert_eq!(outcome.touched, [Touched::Certificates, Touched::Ike(spi(SEG, 2))]);
+}
+
+#[test]
 fn several_changes_apply_together_or_not_at_all() {
     let mut world = with_devices(at_version(3));
     let before = world.state.digest();

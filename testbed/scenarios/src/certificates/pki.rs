@@ -160,7 +160,7 @@ fn handover(env: &TestEnv) -> Result {
 /// A rollback gives the cluster the key, but not the record of `carol`, whom the offline directory has issued a certificate.
 fn check_late_handover(cluster: &Cluster, edge: Edge, dir: &str) -> Result {
     let expect = |script: &str, parts: &[&str]| expect_script(cluster, edge, script, 0, parts);
-    expect("pontoon config rollback 2", &[])?;
+    expect("pontoon config rollback 2", &["pki list --dir"])?;
     let read = |name: &str| std::fs::read_to_string(format!("{dir}/{name}")).context(name);
     let own = Some(Issued { certificate: read("carol.pem")?, key: read("carol.key")? });
     let client = cluster.start_client(&Settings::default())?;

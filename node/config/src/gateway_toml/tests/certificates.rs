@@ -134,6 +134,18 @@ fn certificate_errors_are_reported_at_reference() {
         let source = source(STAFF, &[("corp-ca.pem", ca), ("gw.pem", &chain), ("gw.key", &own.key)]);
         assert_eq!(diagnose(&source).concat().contains("expired on"), is_refused, "a cross-certificate");
     }
+    let middle = root.intermediate("middle", |_| {});
+    let below = middle.issue("gateway", &["gw.example.org"], Key::P256);
+    let old =
+        middle.certified_by("middle", &root, |params| params.not_after = rcgen::date_time_ymd(2025, 1, 1));
+    for cas in [[&old, &middle.certificate], [&middle.certificate, &old]] {
+        let chain = format!("{}{}{}", below.certificate, cas[0], cas[1]);
+        let source = source(STAFF, &[("corp-ca.pem", ca), ("gw.pem", &chain), ("gw.key", &below.key)]);
+        assert!(!diagnose(&source).concat().contains("expired on"), "an expired copy");
+        let connection = compile(&source, 1).unwrap().connections.remove(0);
+        let sent = &connection.credential().unwrap().chain;
+        assert!(sent[1].valid.1 > sent[2].valid.1, "the valid copy goes first");
+    }
     let cases = [
         (
             "[authorities.corp]\nfile = \"corp-ca.pem\"\n",

@@ -106,12 +106,12 @@ async fn url_that_a_file_replaces_is_learned_but_needed_only_without_that_file()
     store.add(root.certificate.as_bytes()).unwrap();
     for url in [URL, MIRROR] {
         assert_eq!(store.missing_crls(&[missing(&root, &[url]).certificate], &[], now_s as u64), []);
-        updater.learn_spare_points();
     }
+    updater.learn_spare_points();
+    updater.fail(URL, Duration::ZERO);
     assert_eq!(updater.health(), "");
     let sources = updater.shared.sources.lock();
-    assert_eq!(sources.rows.len(), 1, "one certificate of each CA counts");
-    assert_eq!(Vec::from_iter(sources.unneeded_urls(&gateway, now_s)), [URL]);
+    assert_eq!(Vec::from_iter(sources.unneeded_urls(&gateway, now_s)), [MIRROR, URL]);
     assert!(sources.unneeded_urls(&gateway, VALID_PERIOD.1 as i64).is_empty(), "the file has expired");
     assert!(sources.unneeded_urls(&following(&root), now_s).is_empty(), "the file was removed");
 }
