@@ -91,11 +91,15 @@ impl ClusterCongestion {
         let rise_us = if has_loss == [false; 2] { RISE_US } else { 0 };
         let delay_us = |(&node, &ms): (&NodeId, &u64)| {
             let round_trip_us = ms * 1_000;
-            let empty_queue_us = self.empty_queue_us.entry(node).or_insert(round_trip_us);
+            // During a loss, the first round trip to a new peer may include the queue.
+            if has_loss == [false; 2] || self.empty_queue_us.is_empty() {
+                self.empty_queue_us.entry(node).or_insert(round_trip_us);
+            }
+            let empty_queue_us = self.empty_queue_us.get_mut(&node)?;
             *empty_queue_us = round_trip_us.min(*empty_queue_us + rise_us);
-            round_trip_us - *empty_queue_us
+            Some(round_trip_us - *empty_queue_us)
         };
-        let least_delay_us = round_trips_ms.iter().map(delay_us).min();
+        let least_delay_us = round_trips_ms.iter().filter_map(delay_us).min();
 
         let had_loss = std::mem::replace(&mut self.had_loss, has_loss);
         let read = OnceCell::new();
@@ -138,6 +142,13 @@ mod tests {
             });
             assert_eq!(Vec::from_iter(rounds)[4], expected, "{what}");
         }
+    }
+
+    #[test]
+    fn peer_that_joins_hides_no_full_queue() {
+        let mut congestion = ClusterCongestion::default();
+        congestion.round([false; 2], &[(NodeId(1), 1)].into(), || None);
+        assert!(congestion.round([true; 2], &[(NodeId(1), 20), (NodeId(2), 20)].into(), || None));
     }
 
     #[test]
