@@ -1,6 +1,7 @@
 //! Inserts `continuity` between openraft and the other nodes: checks inbound requests, and adds a proof of leadership
 //! to outbound appends.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use super::campaign_holdoff::CampaignHoldoff;
 use super::voter_logs::VoterLogs;
 use super::{Raft, TypeConfig, serve, vote};
 use crate::continuity::Continuity;
+use crate::continuity::rules::starts_new_era;
 use crate::state::NodeId;
 use crate::store::{LogId, Vote};
 use crate::transport::{Append, LeaderProof, Reply, Request, RequestVote, RequestVoteReply};
@@ -28,20 +30,22 @@ pub(super) struct ContinuityGuard {
     /// The newest confirmation in a leader's proof, and when it arrived.
     leader_confirmed: Mutex<(Option<(Vote, u64)>, Instant)>,
     started: Instant,
-    /// The last append's previous and committed entries, and the appends since `take_appends`.
-    appends: Mutex<([Option<LogId>; 2], Option<Appends>)>,
+    /// The last append, and whether it has arrived since `take_last_append`.
+    last_append: Mutex<Option<(AppendSummary, bool)>>,
     /// See `cluster::stalled_leader`.
     pub ignored: Mutex<Option<NodeId>>,
+    /// The leader commits nothing, so its lease does not keep a new era from starting.
+    pub is_commit_stalled: AtomicBool,
 }
 
-/// A summary of the appends that have arrived during some time.
+/// An append without its entries.
 #[derive(Clone, Copy, Debug)]
-pub struct Appends {
-    /// The sender of the last one, and the end of its log if it has named that.
-    pub leader: Vote,
-    pub last: Option<LogId>,
-    /// One of them has named another previous or committed entry than the one before.
-    pub has_changed: bool,
+pub(crate) struct AppendSummary {
+    pub leader: NodeId,
+    pub previous: Option<LogId>,
+    pub committed: Option<LogId>,
+    /// The end of the leader's log, unless its release sends no proof.
+    pub leader_last: Option<LogId>,
 }
 
 impl ContinuityGuard {
@@ -53,8 +57,9 @@ impl ContinuityGuard {
             acknowledgements: Acknowledgements::default(),
             leader_confirmed: Mutex::new((None, Instant::now())),
             started: Instant::now(),
-            appends: Mutex::default(),
+            last_append: Mutex::default(),
             ignored: Mutex::default(),
+            is_commit_stalled: AtomicBool::new(false),
         })
     }
 
@@ -87,16 +92,20 @@ impl ContinuityGuard {
         self.leader_confirmed.lock().1.elapsed()
     }
 
-    pub fn take_appends(&self) -> Option<Appends> {
-        self.appends.lock().1.take()
+    pub fn take_last_append(&self) -> Option<AppendSummary> {
+        self.last_append
+            .lock()
+            .as_mut()
+            .and_then(|(append, is_new)| std::mem::take(is_new).then_some(*append))
     }
 
-    fn record_append(&self, append: &Append) {
-        let (ids, summary) = &mut *self.appends.lock();
-        let named = [append.previous, append.committed];
-        let has_changed = std::mem::replace(ids, named) != named || summary.is_some_and(|it| it.has_changed);
-        *summary =
-            Some(Appends { leader: append.vote, last: append.proof.and_then(|it| it.last), has_changed });
+    /// Records `append`. Returns whether it is a heartbeat: it has no entries, and is no step in a search for the end of the log.
+    fn record_append(&self, append: &Append) -> bool {
+        let Append { previous, committed, .. } = *append;
+        let (leader, leader_last) = (NodeId(append.vote.node), append.proof.and_then(|proof| proof.last));
+        let summary = AppendSummary { leader, previous, committed, leader_last };
+        let before = self.last_append.lock().replace((summary, true));
+        append.entries.is_empty() && before.is_some_and(|(before, _)| before.previous == previous)
     }
 
     fn is_ignored(&self, sender: Vote) -> bool {
@@ -123,8 +132,8 @@ impl ContinuityGuard {
                 return self.serve_vote(raft, holdoff, *vote_request, request).await.map(Reply::Vote);
             }
             Request::Append(append) => {
-                self.record_append(append);
-                if append.entries.is_empty() && self.is_ignored(append.vote) {
+                let is_heartbeat = self.record_append(append);
+                if is_heartbeat && self.is_ignored(append.vote) {
                     return Err("the leader's entries do not arrive".into());
                 }
                 self.continuity.admit_append(append)?;
@@ -152,6 +161,12 @@ impl ContinuityGuard {
             return Ok(RequestVoteReply { vote, granted: false, last: None, integrity });
         }
         let binding = matches!(request, Request::Vote(_));
+        let overrides_lease = starts_new_era(&vote_request) && self.is_commit_stalled.load(Ordering::Relaxed);
+        let request = if overrides_lease && binding {
+            Request::Vote(RequestVote { transfer: true, ..vote_request })
+        } else {
+            request
+        };
         let reply = match vote_request.is_poll() {
             true => serve(raft, request).await,
             false => holdoff.observe(serve(raft, request)).await,
@@ -160,6 +175,9 @@ impl ContinuityGuard {
         if binding && answer.granted {
             self.continuity.record_grant(&vote_request).map_err(|error| error.to_string())?;
         }
-        Ok(RequestVoteReply { integrity: Some(self.continuity.integrity()), ..answer })
+        // openraft has no pre-vote that overrides a lease.
+        let granted =
+            answer.granted || overrides_lease && vote_request.is_poll() && vote_request.last >= answer.last;
+        Ok(RequestVoteReply { granted, integrity: Some(self.continuity.integrity()), ..answer })
     }
 }

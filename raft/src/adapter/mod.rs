@@ -28,6 +28,7 @@ mod tests;
 #[cfg(test)]
 mod unknown_entry;
 
+pub(crate) use guard::AppendSummary;
 pub use journal::{Journal, JournalEntry};
 pub(crate) use log::Log;
 pub use machine::StateMachine;

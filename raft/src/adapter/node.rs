@@ -3,6 +3,7 @@
 //! Most futures are boxed, so that openraft is compiled once here instead of in every crate that awaits them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{ChangeMembers, Instant, ServerState};
 
 use super::campaign_holdoff::CampaignHoldoff;
-use super::guard::{Appends, ContinuityGuard};
+use super::guard::{AppendSummary, ContinuityGuard};
 use super::heartbeat::HeartbeatTicker;
 use super::tolerance::{Probes, Tolerance};
 use super::{
@@ -78,9 +79,9 @@ impl RaftNode {
         &self.guard.continuity
     }
 
-    /// Returns a summary of the appends since the last call, if any have arrived.
-    pub(crate) fn take_appends(&self) -> Option<Appends> {
-        self.guard.take_appends()
+    /// Returns the last append, if it has arrived since the last call.
+    pub(crate) fn take_last_append(&self) -> Option<AppendSummary> {
+        self.guard.take_last_append()
     }
 
     /// Sets the node whose heartbeats and vote requests are refused.
@@ -90,6 +91,15 @@ impl RaftNode {
 
     pub(crate) fn ignored_leader(&self) -> Option<NodeId> {
         *self.guard.ignored.lock()
+    }
+
+    /// Records whether the leader has long committed nothing, although entries are pending and this node's disk works.
+    pub(crate) fn set_commit_stalled(&self, is_stalled: bool) {
+        self.guard.is_commit_stalled.store(is_stalled, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_commit_stalled(&self) -> bool {
+        self.guard.is_commit_stalled.load(Ordering::Relaxed)
     }
 
     pub fn follow_probes(&self, probes: Box<dyn Probes>) {
@@ -122,7 +132,9 @@ impl RaftNode {
         Box::pin(async move {
             // openraft has no call to raise its term, so request a vote on behalf of a nonexistent node.
             let vote = or_vote(Vote { term, node: 0, committed: false });
-            let request = openraft::raft::VoteRequest::new(vote, self.continuity().last().map(or_log_id));
+            let mut request = openraft::raft::VoteRequest::new(vote, self.continuity().last().map(or_log_id));
+            request.leadership_transfer_from =
+                self.guard.vote().filter(|_| self.is_commit_stalled()).map(or_vote);
             if !self.raft.vote(request).await.map_err(|error| error.to_string())?.vote_granted {
                 return Err("a leader has appeared".into());
             }

@@ -3,17 +3,24 @@
 //! A voter without a leader polls the others with a pre-vote for the new era, which does not change their state. It
 //! campaigns once all polls during `GRACE` have called for a new era. The wait only avoids needless discontinuities;
 //! safety does not depend on it.
+//!
+//! So does a voter whose leader commits nothing (`stalled_leader`). A log is verified only by a commit, so beside a voter
+//! that answers but stores nothing, one that has rebooted would wait forever.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::{Duration, SystemTime};
 
 use crypto::rng::{OsRng, Rng};
-use futures_util::future::join_all;
+use futures_util::StreamExt;
+use futures_util::future::{join_all, ready};
+use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, Inner};
-use crate::continuity::rules::{Outlook, Polled, era, era_of, first_term, next_era, outlook};
+use crate::continuity::rules::{
+    Outlook, Polled, discount_ordinary_elections, era, era_of, first_term, next_era, outlook,
+};
 use crate::state::NodeId;
 use crate::transport::{Lane, Reply, Request, RequestVote};
 use crate::types::RaftStatus;
@@ -28,7 +35,7 @@ const LEADERLESS_TIMEOUTS: u32 = 3;
 pub async fn run(node: Weak<Inner>) {
     let Some(timing) = node.upgrade().map(|node| node.timing) else { return };
     let every = timing.election_max;
-    let (mut due_since, mut before, mut handicap) = (None, Outlook::Wait, 0);
+    let (mut due_since, mut before) = (None, Outlook::Wait);
     loop {
         crate::timing::next_tick(timing.idle_check()).await;
         let Some(node) = node.upgrade() else { return };
@@ -37,7 +44,8 @@ pub async fn run(node: Weak<Inner>) {
         let silence = status.quorum_acked.unwrap_or(Duration::MAX);
         let silence = silence.min(node.raft.continuity().since_leader_contact());
         let leads_alone = status.leader == Some(status.node) && status.voters == [status.node];
-        if silence < LEADERLESS_TIMEOUTS * every || leads_alone || !status.voters.contains(&status.node) {
+        let is_led = silence < LEADERLESS_TIMEOUTS * every && !node.raft.is_commit_stalled();
+        if is_led || leads_alone || !status.voters.contains(&status.node) {
             due_since = None;
             continue;
         }
@@ -49,12 +57,13 @@ pub async fn run(node: Weak<Inner>) {
             due_since = None;
             continue;
         };
-        let polled_at = Instant::now();
-        if due_since.is_none() {
+        let (since, handicap) = due_since.get_or_insert_with(|| (Instant::now(), 0));
+        if since.elapsed() >= GRACE * (rank + *handicap + 1) {
             // A leader whose entries do not arrive would be replaced by yet another era, so the other voters go first.
-            handicap = if reaches_majority(&node, &status).await { 0 } else { status.voters.len() as u32 };
-        }
-        if due_since.get_or_insert(polled_at).elapsed() >= GRACE * (rank + handicap + 1) {
+            if *handicap == 0 && !reaches_majority(&node, &status.voters, None).await {
+                *handicap = status.voters.len() as u32;
+                continue;
+            }
             due_since = None;
             // openraft remembers the highest commit that a leader has announced, and as leader it would announce that one
             // again although the new era lacks the entry. Only a new process forgets it.
@@ -83,14 +92,15 @@ pub async fn run(node: Weak<Inner>) {
     }
 }
 
-/// Returns whether large segments from this node reach a majority.
-async fn reaches_majority(node: &Inner, status: &RaftStatus) -> bool {
+/// Returns whether large segments from this node reach a majority of `voters`, in which `without` does not count.
+pub(super) async fn reaches_majority(node: &Inner, voters: &[NodeId], without: Option<NodeId>) -> bool {
     let timeout = node.raft.response_timeout(node.timing.election_max);
     let reaches = async |voter: NodeId| {
-        voter == status.node || node.echo(voter, Cluster::LARGE_ECHO_LEN, timeout).await.is_ok()
+        voter == node.identity.node || node.echo(voter, Cluster::LARGE_ECHO_LEN, timeout).await.is_ok()
     };
-    let results = join_all(status.voters.iter().map(|voter| reaches(*voter))).await;
-    results.iter().filter(|is_reached| **is_reached).count() > results.len() / 2
+    let results: FuturesUnordered<_> =
+        voters.iter().filter(|voter| Some(**voter) != without).map(|voter| reaches(*voter)).collect();
+    results.filter(|is_reached| ready(*is_reached)).skip(voters.len() / 2).next().await.is_some()
 }
 
 /// Polls the other voters. Returns the outlook and the highest era that any of them knows.
@@ -120,6 +130,9 @@ async fn poll(node: &Inner, status: &RaftStatus) -> (Outlook, u64) {
             voter,
             Polled { last: answer.last, integrity: answer.integrity, granted: answer.granted },
         );
+    }
+    if node.raft.is_commit_stalled() {
+        discount_ordinary_elections(&mut polled);
     }
     (outlook(me, &status.voter_sets, &polled), known_era)
 }

@@ -1,17 +1,20 @@
-//! Ignores a leader whose heartbeats arrive but whose entries do not, while it cannot commit without them (I16).
+//! Finds a leader that commits nothing although its heartbeats are answered (I16).
 //!
 //! ```text
-//!   heartbeats, no entries, no commit ── `lag_max` ──> its heartbeats and vote requests are refused ──> the others elect
+//!   this node lacks its entries, and reaches a majority without it ──> it refuses its heartbeats and vote requests
+//!   this node has entries that wait, and its own disk works ─────────> `recovery` may start a new era
 //! ```
 //!
-//! The probes usually replace such a leader earlier. A node sends none until its start is committed, though, so with a wrong
-//! MTU on the leader, a majority that is starting would follow it forever. Refusing a request is always safe in Raft.
+//! Each must last for `lag_max`. The probes usually end such a fault earlier, but a node sends none until its start is
+//! committed. Refusing a request is always safe in Raft.
 
 use std::sync::Weak;
 
+use crate::adapter::AppendSummary;
 use crate::cluster::Inner;
+use crate::cluster::recovery::reaches_majority;
 use crate::state::NodeId;
-use crate::store::{LogId, Vote};
+use crate::store::LogId;
 
 /// A leader is ignored for this many times the wait. That covers the start of a new era by a node of low rank.
 const IGNORED_WAITS: u32 = 4;
@@ -20,64 +23,104 @@ const IGNORED_WAITS: u32 = 4;
 const PROGRESS_BYTES: u64 = 1_024;
 
 /// What a follower knows at one check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 struct Observation {
-    /// The sender of the appends since the last check, and its last entry.
-    leader: Option<(Vote, Option<LogId>)>,
-    /// The leader has neither committed an entry nor searched for the end of this node's log, and this node's disk is idle.
-    is_quiet: bool,
+    /// The last append, if one has arrived since the previous check.
+    append: Option<AppendSummary>,
     last: Option<LogId>,
     received_bytes: u64,
+    is_flushing: bool,
+}
+
+/// What changes if there is progress. A new term is none: a failed transfer or campaign can re-elect the leader every second.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Position {
+    leader: NodeId,
+    committed: Option<LogId>,
+    last: Option<LogId>,
+    received: u64,
 }
 
 #[derive(Debug, Default)]
 struct Watch {
-    /// The leader for whose entries this node waits, the end of its own log, and the bytes that it has received.
-    waiting: Option<(Vote, Option<LogId>, u64)>,
+    /// The position at which this node waits for entries, and the checks that have found it.
+    waiting: Option<Position>,
     checks: u32,
+}
+
+/// The wait for a commit.
+#[derive(Debug, Default)]
+struct CommitWatch {
+    /// The last committed index while later entries wait, and the checks that have found it.
+    waiting: Option<Option<u64>>,
+    checks: u32,
+    /// The completed writes at the last check, if one was pending.
+    writes: Option<u64>,
 }
 
 /// Runs until the node is closed.
 pub async fn run(node: Weak<Inner>) {
     let Some(timing) = node.upgrade().map(|node| node.timing) else { return };
     let limit = timing.lag_max().div_duration_f32(timing.idle_check()) as u32;
-    let mut watch = Watch::default();
+    let (mut watch, mut commits) = (Watch::default(), CommitWatch::default());
     loop {
         crate::timing::next_tick(timing.idle_check()).await;
         let Some(node) = node.upgrade() else { return };
-        let appends = node.raft.take_appends();
+        let (status, writes) = (node.raft.status(), node.raft.writes.waiting());
+        let waiting =
+            (status.leader.is_some() && status.last_log > status.committed).then_some(status.committed);
+        node.raft.set_commit_stalled(commits.check(waiting, writes) >= limit);
+
         let seen = Observation {
-            leader: appends.map(|it| (it.leader, it.last)),
-            is_quiet: appends.is_none_or(|it| !it.has_changed) && node.raft.writes.waiting().is_none(),
+            append: node.raft.take_last_append(),
             last: node.raft.continuity().last(),
             received_bytes: node.received_bytes(),
+            is_flushing: writes.is_some(),
         };
         let ignored = watch.check(seen, limit);
-        if let Some(leader) = ignored.filter(|_| watch.checks == limit) {
-            tracing::warn!(%leader, "the leader cannot commit, and its entries do not arrive: ignoring it");
+        if let Some(leader) = ignored.filter(|_| node.raft.ignored_leader() != ignored) {
+            // Otherwise no other node could do better, and the leader must be elected again after its repair.
+            if !reaches_majority(&node, &status.voters, ignored).await {
+                watch = Watch::default();
+                continue;
+            }
+            tracing::warn!(%leader, "the leader commits nothing, and its entries do not arrive: ignoring it");
         }
         node.raft.ignore_leader(ignored);
+    }
+}
+
+impl CommitWatch {
+    /// Returns the checks for which the same commit is awaited. Those that this node's own disk explains do not count.
+    fn check(&mut self, waiting: Option<Option<u64>>, writes: Option<u64>) -> u32 {
+        let is_disk_stalled = writes.is_some() && writes == self.writes;
+        let is_same = waiting.is_some() && waiting == self.waiting;
+        let checks = if is_same { self.checks.saturating_add(u32::from(!is_disk_stalled)) } else { 0 };
+        *self = CommitWatch { waiting, checks, writes };
+        checks
     }
 }
 
 impl Watch {
     /// Returns the node to ignore. `limit` is the length of the wait, in checks.
     fn check(&mut self, seen: Observation, limit: u32) -> Option<NodeId> {
-        let received = seen.received_bytes / PROGRESS_BYTES;
-        if let Some((leader, last, _)) = self.waiting.filter(|_| self.checks >= limit) {
+        if let Some(Position { leader, last, .. }) = self.waiting.filter(|_| self.checks >= limit) {
             self.checks += 1;
-            let is_same = seen.last == last && seen.leader.is_none_or(|(vote, _)| vote == leader);
+            let is_same = seen.last == last && seen.append.is_none_or(|append| append.leader == leader);
             if is_same && self.checks < limit * (1 + IGNORED_WAITS) {
-                return Some(NodeId(leader.node));
+                return Some(leader);
             }
             *self = Watch::default();
         }
-        // Raft's own timeout replaces a silent leader.
-        let (leader, leader_last) = seen.leader?;
-        let waiting = (seen.is_quiet && leader_last > seen.last).then_some((leader, seen.last, received));
+        // Raft's own timeout replaces a silent leader, and a leader sends nothing more while it waits for this node's disk.
+        let append = seen.append.filter(|_| !seen.is_flushing)?;
+        let AppendSummary { leader, committed, .. } = append;
+        let position =
+            Position { leader, committed, last: seen.last, received: seen.received_bytes / PROGRESS_BYTES };
+        let waiting = (append.leader_last > seen.last).then_some(position);
         self.checks = if waiting.is_some() && waiting == self.waiting { self.checks + 1 } else { 0 };
         self.waiting = waiting;
-        (self.checks >= limit).then_some(NodeId(leader.node))
+        (self.checks >= limit).then_some(leader)
     }
 }
 
@@ -86,36 +129,64 @@ mod tests {
     use super::*;
 
     #[test]
+    fn commit_is_stalled_only_if_the_own_disk_does_not_explain_it() {
+        type Input = fn(u64) -> (Option<Option<u64>>, Option<u64>);
+        let cases: [(&str, Input, u32); 5] = [
+            ("idle", |_| (None, None), 0),
+            ("slow commits", |at| (Some(Some(at / 4)), None), 1),
+            ("no commits", |_| (Some(Some(7)), None), 9),
+            ("a busy disk", |at| (Some(Some(7)), Some(at)), 9),
+            ("a stalled disk", |_| (Some(Some(7)), Some(0)), 0),
+        ];
+        for (what, input, expected) in cases {
+            let mut watch = CommitWatch::default();
+            let checks =
+                Vec::from_iter((0..10).map(input).map(|(waiting, writes)| watch.check(waiting, writes)));
+            assert_eq!(checks[9], expected, "{what}");
+        }
+    }
+
+    #[test]
     fn leader_is_ignored_only_while_nothing_advances_and_not_for_long() {
         const LIMIT: u32 = 5;
         fn entry(index: u64) -> Option<LogId> {
             Some(LogId { term: 1, node: 1, index })
         }
-        fn leader(node: u64) -> Option<(Vote, Option<LogId>)> {
-            Some((Vote { term: node, node, committed: true }, entry(99)))
+        fn append(leader: u64, committed: u64) -> Option<AppendSummary> {
+            Some(AppendSummary {
+                leader: NodeId(leader),
+                previous: None,
+                committed: entry(committed),
+                leader_last: entry(99),
+            })
         }
         type Change = fn(&mut Observation, u64);
         // The number of checks, among 28, at which the leader is ignored.
-        let cases: [(&str, Change, u32); 9] = [
+        let cases: [(&str, Change, u32); 10] = [
             ("nothing arrives", |_, _| {}, IGNORED_WAITS * LIMIT),
             (
                 "it falls silent later",
-                |it, at| it.leader = it.leader.filter(|_| at < 8),
+                |it, at| it.append = it.append.filter(|_| at < 8),
                 IGNORED_WAITS * LIMIT,
             ),
-            ("it falls silent at once", |it, at| it.leader = it.leader.filter(|_| at < 2), 0),
+            ("it falls silent at once", |it, at| it.append = it.append.filter(|_| at < 2), 0),
             ("the log is complete", |it, _| it.last = entry(99), 0),
-            ("a commit or a slow disk", |it, at| it.is_quiet = at % 4 != 0, 0),
+            ("it commits without this node", |it, at| it.append = append(1, at / 4), 0),
+            ("a stalled disk", |it, _| it.is_flushing = true, 0),
             ("a slow link", |it, at| it.received_bytes = at * 300, 0),
             ("a catch-up", |it, at| it.last = entry(at / 4), 0),
             ("the entries arrive late", |it, at| it.last = entry(if at < 8 { 7 } else { 99 }), 3),
-            ("another leader", |it, at| it.leader = leader(at.max(7)), 3),
+            ("other leaders", |it, at| it.append = append(at.max(7), 7), 3),
         ];
         for (what, change, expected) in cases {
             let mut watch = Watch::default();
             let is_ignored = |at: &u64| {
-                let mut seen =
-                    Observation { leader: leader(1), is_quiet: true, last: entry(7), received_bytes: 0 };
+                let mut seen = Observation {
+                    append: append(1, 7),
+                    last: entry(7),
+                    received_bytes: 0,
+                    is_flushing: false,
+                };
                 change(&mut seen, *at);
                 watch.check(seen, LIMIT).is_some()
             };

@@ -38,7 +38,7 @@ pub fn next_era(known: u64, unix_seconds: u64, random: u16) -> u64 {
 }
 
 /// Returns whether the winner of this election starts a new era.
-pub(super) fn starts_new_era(request: &RequestVote) -> bool {
+pub(crate) fn starts_new_era(request: &RequestVote) -> bool {
     era(request.vote.term) > era_of(request.last)
 }
 
@@ -99,6 +99,18 @@ pub enum Outlook {
     AwaitMissingEntries,
     /// A new era is due. `rank` voters are better placed to start it.
     NewEra { rank: u32 },
+}
+
+/// Amends a poll under a leader that cannot commit. If a voter waits to be verified, the intact ones have shown that they are
+/// no working majority, so they count as unverified too.
+pub fn discount_ordinary_elections(polled: &mut BTreeMap<NodeId, Polled>) {
+    if polled.values().any(|voter| voter.integrity == Some(Integrity::Unverified)) {
+        for voter in
+            polled.values_mut().filter(|voter| matches!(voter.integrity, Some(Integrity::Intact { .. })))
+        {
+            voter.integrity = Some(Integrity::Unverified);
+        }
+    }
 }
 
 /// Evaluates a poll for `me`, whose own answer is in `polled`. `voters` has two sets during a membership change.
@@ -185,6 +197,16 @@ mod tests {
             ("an older release can be elected", 3, &[(5, UNVERIFIED), (5, RELEASED)], Wait),
         ] {
             assert_eq!(poll(voters, answers), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn stalled_commit_starts_an_era_only_beside_an_unverified_voter() {
+        for (third, expected) in [(INTACT, Wait), (behind(5), Wait), (UNVERIFIED, NewEra { rank: 0 })] {
+            let answer = |integrity| Polled { last: Some(entry(5)), integrity, granted: true };
+            let mut polled = (1..).map(NodeId).zip([INTACT, INTACT, third].map(answer)).collect();
+            discount_ordinary_elections(&mut polled);
+            assert_eq!(outlook(NodeId(1), &[(1..=3).map(NodeId).collect()], &polled), expected, "{third:?}");
         }
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ipsec::types::Millis;
 use raft::state::{Draining, Member, Members, NodeId, State, Suffrage};
-use raft::{Cluster, Role};
+use raft::{Cluster, Probes, Role};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::cluster::method;
@@ -88,7 +88,9 @@ async fn yield_leadership(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
             continue;
         }
         let state = cluster.state();
-        let candidates = successors(&state, &status.voters, &monitor.liveness(&cluster));
+        let mut candidates = successors(&state, &status.voters, &monitor.liveness(&cluster));
+        // The only gateway that runs is no suspect, but it could not commit without its link to this witness.
+        candidates.retain(|node| monitor.is_working(*node));
         let wanted = StatsRequest::default();
         let responses = stats::gather_from(candidates.into_iter(), &rpc, &wanted, stats::RPC_TIMEOUT).await;
         let ready = responses.iter().filter(|(_, stats)| can_lead(stats));

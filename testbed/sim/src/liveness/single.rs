@@ -7,12 +7,19 @@ use raft::state::Draining;
 use super::service::Service;
 use crate::filter::{Drops, Filter};
 use crate::network::Host;
-use crate::profile::{scaled, timing};
+use crate::profile::scaled;
 use crate::rng::SimRng;
 use crate::world::World;
 
 /// The time after a fault, or after an operation during it, from which every probe must succeed.
 const BOUND_MS: u64 = 3_000;
+
+/// What the start of a healthy node adds. It sends no probes, so a leader that keeps it from starting is found only by a
+/// timeout of 2.5 s. A failed transfer may precede that.
+const START_MS: u64 = 5_500;
+
+/// The same if it needs a new era, which is followed by the rekeys of all tunnels.
+const BOOT_MS: u64 = 15_000;
 
 /// The time for which a node with its own address keeps its tunnels at least, and at most.
 const OWN_KEPT_MS: u64 = 30_000;
@@ -74,7 +81,18 @@ enum Operation {
     Restart,
     /// Of a healthy node that has stopped when the fault began. It may complete the majority.
     Start,
+    /// The same after a power cut, so that its log is unverified.
+    Boot,
 }
+
+const OPERATIONS: [Operation; 6] = [
+    Operation::None,
+    Operation::Drain,
+    Operation::Join,
+    Operation::Restart,
+    Operation::Start,
+    Operation::Boot,
+];
 
 /// One run.
 #[derive(Clone, Copy, Debug)]
@@ -107,8 +125,7 @@ impl Case {
         let (fault, role) = product[(seed * STRIDE % product.len() as u64) as usize];
         let operation = match role {
             Role::Newcomer => Operation::None,
-            _ => [Operation::None, Operation::Drain, Operation::Join, Operation::Restart, Operation::Start]
-                [rng.index(5)],
+            _ => OPERATIONS[rng.index(OPERATIONS.len())],
         };
         let voters = if role == Role::Newcomer { [1, 2, 3][rng.index(3)] } else { [3, 3, 5][rng.index(3)] };
         let steering = match rng.index(20) {
@@ -160,11 +177,11 @@ impl World {
             }
         }
         let mut bound_ms = scaled(if is_own { OWN_BOUND_MS } else { BOUND_MS });
-        if case.operation == Operation::Start {
-            // A node that starts sends no probes, so a leader that keeps it from starting is found only by this timeout. A
-            // failed transfer may precede it, and the takeover follows it.
-            bound_ms += timing().raft.lag_max().as_millis() as u64 + scaled(BOUND_MS);
-        }
+        bound_ms += match case.operation {
+            Operation::Start => scaled(START_MS),
+            Operation::Boot => scaled(BOOT_MS),
+            _ => 0,
+        };
         service.run(self, BOUND_MS);
         // A grown lease adds its time: once to the takeover, and twice to the patience with a connection.
         let growth = self.members().map(|(_, it)| it.node.peer_monitor.own_status().lease.growth_ms).max();
@@ -249,10 +266,14 @@ impl World {
 
     /// Starts the operation of `case`, before or after the cluster has reacted. Returns the machine that it drains.
     fn operate(&mut self, case: Case, victim: Host, service: &mut Service) -> Option<Host> {
-        if case.operation == Operation::Start {
+        if matches!(case.operation, Operation::Start | Operation::Boot) {
             let healthy: Vec<Host> = (0..case.voters).filter(|host| *host != victim).collect();
             let host = healthy[self.rng.index(healthy.len())];
-            self.hosts[host].kill(self.now);
+            if case.operation == Operation::Boot {
+                self.cut_power(host)
+            } else {
+                self.hosts[host].kill(self.now)
+            }
         }
         if case.operation != Operation::None {
             let delay_ms = self.rng.between(0, BOUND_MS);
