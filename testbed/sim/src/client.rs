@@ -317,8 +317,9 @@ impl SimClient {
                         );
                     }
                 }
-                // The gateway rekeys a stale SA, and has the new one only when the response arrives.
-                Event::IkeRekeyed { .. } if !is_stale => {
+                // The gateway rekeys a stale SA, and has the new one only when the response arrives. That includes an SA
+                // whose IKE_AUTH response the client has never received.
+                Event::IkeRekeyed { .. } if self.established_spi.is_some() && !is_stale => {
                     let newest = self.client.as_ref().and_then(|client| client.ike_keys().last());
                     self.established_spi = newest.map(|(_, gateway, _, _)| gateway);
                 }
