@@ -150,7 +150,7 @@ fn late_record_of_a_certificate_touches_its_tunnels() {
     world.apply_ok(login);
     let certificates = elsewhere.state.certificates().iter().cloned().collect();
     let outcome = world.apply(Command::RecordCertificates(RecordCertificates { certificates, at: 0 }));
-    assert_eq!(outcome.touched, [Touched::Certificates, Touched::Ike(spi(SEG, 2))]);
+    assert_eq!(outcome.touched, [Touched::Ike(spi(SEG, 2)), Touched::Certificates]);
 }
 
 #[test]
