@@ -253,6 +253,8 @@ fn alternative_name(name: &GeneralName<'_>) -> Option<AlternativeName> {
 pub struct Credential {
     /// The end-entity certificate first; without the root. Empty if peers know the raw public key.
     pub chain: Vec<Certificate>,
+    /// The roots in the file.
+    pub roots: Vec<Certificate>,
     pub key: SigningKey,
     /// SHA-1 hashes of the issuing CAs' public keys, as peers send them in CERTREQ. Includes the root if it was
     /// supplied.
@@ -269,37 +271,48 @@ pub enum CredentialError {
 }
 
 impl Credential {
-    /// Loads a PEM chain and a PEM key. The first certificate must match the key. Roots among the others are dropped,
-    /// because a peer that trusts a root already has it. Of several certificates of one CA, the one that expires last goes
-    /// first, because strongSwan tries only that.
+    /// Loads a PEM chain and a PEM key. The first certificate must match the key. Roots among the others are not sent,
+    /// because a peer that trusts a root already has it.
     pub fn from_pem(certificates: &[u8], key: &[u8]) -> Result<Credential, CredentialError> {
-        let chain = Certificate::from_pem(certificates).map_err(|_| CredentialError::Certificate)?;
+        let mut chain = Certificate::from_pem(certificates).map_err(|_| CredentialError::Certificate)?;
         let key = SigningKey::from_pem(key).map_err(CredentialError::Key)?;
         if !chain[0].key.as_ref().is_some_and(|public| key.belongs_to(public)) {
             return Err(CredentialError::Mismatch);
         }
         let ca_key_hashes = chain[1..].iter().map(|ca| sha1(&[&ca.spki])).collect();
-        let mut at = 0..;
-        let mut chain =
-            Vec::from_iter(chain.into_iter().filter(|it| at.next() == Some(0) || !it.is_self_issued()));
-        let cas = Vec::from_iter(chain[1..].iter().map(IssuerId::of));
-        chain[1..].sort_by_cached_key(|ca| {
-            let id = IssuerId::of(ca);
-            (cas.iter().position(|it| *it == id), std::cmp::Reverse(ca.valid.1))
-        });
-        Ok(Credential { chain, key, ca_key_hashes })
+        let roots = chain.extract_if(1.., |ca| ca.is_self_issued()).collect();
+        Ok(Credential { chain, roots, key, ca_key_hashes })
     }
 
     /// Loads a PEM key for use without a certificate.
     pub fn without_certificate(key: &[u8]) -> Result<Credential, CredentialError> {
         let key = SigningKey::from_pem(key).map_err(CredentialError::Key)?;
-        Ok(Credential { chain: Vec::new(), key, ca_key_hashes: Vec::new() })
+        Ok(Credential { chain: Vec::new(), roots: Vec::new(), key, ca_key_hashes: Vec::new() })
     }
 
     /// Returns the end-entity certificate. Panics for a credential from `without_certificate`.
     pub fn certificate(&self) -> &Certificate {
         &self.chain[0]
     }
+
+    /// Returns the certificates that peers receive at the Unix time `now_s`, in the order of the file.
+    pub fn chain_at(&self, now_s: i64) -> impl Iterator<Item = &Certificate> {
+        without_replaced(&self.chain, &self.roots, now_s)
+    }
+}
+
+/// Leaves out each CA certificate of `chain` that is not valid at `now_s`, if `chain` or `roots` has a valid one of that
+/// CA. strongSwan tries only the first certificate of a CA.
+pub fn without_replaced<'a>(
+    chain: &'a [Certificate],
+    roots: &'a [Certificate],
+    now_s: i64,
+) -> impl Iterator<Item = &'a Certificate> {
+    let is_valid = move |it: &Certificate| (it.valid.0..=it.valid.1).contains(&now_s);
+    let is_replaced = move |ca: &Certificate| {
+        !is_valid(ca) && chain.iter().chain(roots).any(|other| other.id == ca.id && is_valid(other))
+    };
+    chain.iter().take(1).chain(chain.iter().skip(1).filter(move |ca| !is_replaced(ca)))
 }
 
 impl fmt::Debug for Certificate {

@@ -259,11 +259,12 @@ pub fn eap_tls(data: &[u8]) {
         Arc::new(Credential {
             chain,
             key: SigningKey::from_pem(pem.as_bytes()).expect("a key"),
+            roots: Vec::new(),
             ca_key_hashes: Vec::new(),
         })
     });
     let mut server = Server::new(&mut SeededRng::new(1));
-    if let Ok(output) = server.process(fragment.data, &GATEWAY, &TrustStore::default()) {
+    if let Ok(output) = server.process(fragment.data, &GATEWAY, &TrustStore::default(), 0) {
         assert!(output.established.is_none(), "one flight must not authenticate a peer");
     }
 }

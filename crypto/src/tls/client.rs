@@ -43,7 +43,7 @@ impl Client {
             .with_custom_certificate_verifier(Arc::new(PossessionVerifier { hints: Vec::new() }));
         let mut config = match credential {
             None => builder.with_no_client_auth(),
-            Some(own) => builder.with_client_cert_resolver(provider::cert_resolver(own, &Arc::default())),
+            Some(own) => builder.with_client_cert_resolver(provider::cert_resolver(own, 0, &Arc::default())),
         };
         // IKE identifies the server.
         config.enable_sni = false;

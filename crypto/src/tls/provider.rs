@@ -130,12 +130,13 @@ pub(super) fn cached_signature(signature: &SignatureCache) -> Option<Vec<u8>> {
     signature.lock().clone()
 }
 
-/// Returns a rustls resolver for the local certificate chain and key.
+/// Returns a rustls resolver for the local key, and its certificate chain at the Unix time `now_s`.
 pub(super) fn cert_resolver(
     credential: &Arc<Credential>,
+    now_s: i64,
     signature: &SignatureCache,
 ) -> Arc<SingleCertAndKey> {
-    let chain = credential.chain.iter().map(|it| CertificateDer::from(it.as_der().to_vec())).collect();
+    let chain = credential.chain_at(now_s).map(|it| CertificateDer::from(it.as_der().to_vec())).collect();
     let key = OwnKey { credential: credential.clone(), signature: signature.clone() };
     Arc::new(CertifiedKey::new(chain, Arc::new(key)).into())
 }

@@ -35,15 +35,17 @@ impl Server {
     }
 
     /// Processes a flight from the client. `trust_store` supplies the CA names for the certificate request.
+    /// The Unix time `now_s` selects the chain, so a handshake during which that changes fails.
     pub fn process(
         &mut self,
         flight: Vec<u8>,
         credential: &Arc<Credential>,
         trust_store: &TrustStore,
+        now_s: i64,
     ) -> Result<FlightOutput, HandshakeError> {
         let seed = self.seed.as_bytes().try_into().map_err(|_| HandshakeError::Internal)?;
         let signature = Arc::new(Mutex::new(self.signature.clone()));
-        let config = config(credential, trust_store, &signature)?;
+        let config = config(credential, now_s, trust_store, &signature)?;
         let (output, _) =
             provider::with_rng(SeededRng::from_seed(seed), || -> Result<FlightOutput, HandshakeError> {
                 let mut connection = ServerConnection::new(Arc::new(config))?;
@@ -74,6 +76,7 @@ impl Server {
 
 fn config(
     credential: &Arc<Credential>,
+    now_s: i64,
     trust_store: &TrustStore,
     signature: &provider::SignatureCache,
 ) -> Result<ServerConfig, HandshakeError> {
@@ -82,7 +85,7 @@ fn config(
     let mut config = ServerConfig::builder_with_details(provider::provider(), Arc::new(NoClock))
         .with_safe_default_protocol_versions()?
         .with_client_cert_verifier(Arc::new(PossessionVerifier { hints }))
-        .with_cert_resolver(provider::cert_resolver(credential, signature));
+        .with_cert_resolver(provider::cert_resolver(credential, now_s, signature));
     // No session resumption: a returning client must authenticate again, because CRLs may have changed.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

@@ -42,7 +42,7 @@ impl Fixture {
     }
 
     fn process(&self, server: &mut Server, flight: &[u8]) -> Result<FlightOutput, HandshakeError> {
-        server.process(flight.to_vec(), &self.gateway, &self.trusted)
+        server.process(flight.to_vec(), &self.gateway, &self.trusted, 0)
     }
 
     fn client(&mut self, version: Version) -> Client {
@@ -181,6 +181,7 @@ fn certificate_without_its_key_is_rejected() {
         let mut fixture = Fixture::new(Key::P256, Key::P256);
         let other = Fixture::new(Key::P256, Key::P256).anna;
         let mismatched = Credential {
+            roots: Vec::new(),
             ca_key_hashes: Vec::new(),
             chain: credential(&fixture.anna).chain.clone(),
             key: crate::signature::SigningKey::from_pem(other.key.as_bytes()).unwrap(),

@@ -375,7 +375,7 @@ pub(super) fn responder_auth(
     let input = half_open.local_auth_input(peer.mixed.as_deref());
     let hashes = &half_open.announced.hashes;
     let (certificates, auth) = match requested_credential(connection, request, ctx.gateway) {
-        Some(credential) => with_certificate(input, credential, &id_r, hashes)?,
+        Some(credential) => with_certificate(input, credential, &id_r, hashes, ctx)?,
         None => local_auth(input, connection, (&id_r, &peer.peer_id), hashes, ctx)?,
     };
     Ok(response_payloads(id_r, certificates, auth).iter().cloned().chain(ppk_confirmation(peer)).collect())
@@ -427,7 +427,7 @@ pub(super) fn local_auth(
             Ok((Payloads::default(), with_key(input, psk, id)))
         }
         Auth::Certificate(credential) | Auth::Tls(credential) => {
-            with_certificate(input, credential, id, hashes)
+            with_certificate(input, credential, id, hashes, ctx)
         }
         Auth::Eap | Auth::Radius(_) => {
             Err(Cause::GatewayCredential.because("the gateway cannot authenticate itself with EAP"))
@@ -440,9 +440,10 @@ pub(super) fn by_certificate(
     half_open: &HalfOpen,
     id_r: Id,
     credential: &Credential,
+    ctx: &Context<'_>,
 ) -> Result<Payloads, Reason> {
     let (input, hashes) = (half_open.local_auth_input(None), &half_open.announced.hashes);
-    let (certificates, auth) = with_certificate(input, credential, &id_r, hashes)?;
+    let (certificates, auth) = with_certificate(input, credential, &id_r, hashes, ctx)?;
     Ok(response_payloads(id_r, certificates, auth))
 }
 
@@ -461,10 +462,11 @@ fn with_certificate(
     credential: &Credential,
     id: &Id,
     hashes: &[HashId],
+    ctx: &Context<'_>,
 ) -> Result<(Payloads, wire::Auth), Reason> {
     let auth = wire::Auth::sign(&credential.key, hashes, &input.signed_octets(id))
         .ok_or(Cause::GatewayCredential.because("the peer supports no signature scheme for our key"))?;
-    let certificates = credential.chain.iter().map(|certificate| {
+    let certificates = credential.chain_at(ctx.certificate_time_s()).map(|certificate| {
         let data = certificate.as_der().to_vec();
         Payload::Cert(Cert { encoding: CertEncoding::X509_SIGNATURE, data })
     });

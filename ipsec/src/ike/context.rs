@@ -138,6 +138,11 @@ impl Context<'_> {
         self.view.certificate_time().unwrap_or(self.utc)
     }
 
+    /// Returns `certificate_time` in Unix seconds.
+    pub(super) fn certificate_time_s(&self) -> i64 {
+        i64::try_from(self.certificate_time().0 / 1_000).unwrap_or(i64::MAX)
+    }
+
     /// Returns the IKE SAs of one peer on the named connection, in all segments and phases.
     pub(super) fn sas_of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>> {
         let mut sas = self.view.of_peer(connection, peer);

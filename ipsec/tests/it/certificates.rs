@@ -80,7 +80,12 @@ impl Corp {
     pub fn anna_with_wrong_key(&self) -> Certificates {
         let [own, other] = [(); 2].map(|()| self.root.issue("anna", &["anna@example.org"], Key::P256));
         let key = crypto::signature::SigningKey::from_pem(other.key.as_bytes()).unwrap();
-        let own = Credential { ca_key_hashes: Vec::new(), chain: credential(&own).chain.clone(), key };
+        let own = Credential {
+            roots: Vec::new(),
+            ca_key_hashes: Vec::new(),
+            chain: credential(&own).chain.clone(),
+            key,
+        };
         Certificates { own: Some(Arc::new(own)), ..self.anna(Key::P256) }
     }
 

@@ -1,8 +1,6 @@
 //! Describes a certificate that is not valid or expires soon, for `pontoon check` and for health.
 
-use std::collections::BTreeSet;
-
-use crypto::certificate::{Certificate, IssuerId};
+use crypto::certificate::Certificate;
 use ipsec::policy::Identity;
 
 /// The longest time before its expiry at which a certificate is reported.
@@ -36,14 +34,6 @@ impl Expiry {
             text: format!("the certificate of {} {verb} {}", name_of(certificate), date(at)),
         })
     }
-}
-
-/// Returns the certificates of the gateway's `chain` on which clients depend: its own, and the first of each CA.
-pub fn needed_of<'a>(
-    chain: impl IntoIterator<Item = &'a Certificate>,
-) -> impl Iterator<Item = &'a Certificate> {
-    let mut seen = BTreeSet::new();
-    chain.into_iter().filter(move |it| seen.insert(IssuerId::of(it)))
 }
 
 /// Returns the subject or, if that is empty (RFC 5280, 4.1.2.6), the first alternative name.

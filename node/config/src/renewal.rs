@@ -9,7 +9,6 @@ use ipsec::policy::{Connection, Identity};
 use node_api::error::UserError;
 
 use crate::diagnostic::Code;
-use crate::expiry::needed_of;
 use crate::model::{Table, Value};
 use crate::source::referenced_files;
 use crate::{Diagnostic, GatewaySource, compile_committed, rejection_error};
@@ -73,9 +72,8 @@ impl GatewaySource {
         key: &Secret,
         connection: Option<&str>,
     ) -> Result<GatewaySource, UserError> {
-        let certificates = Certificate::from_pem(chain.as_bytes()).unwrap_or_default();
-        let leaf = certificates.first().cloned();
-        let leaf = leaf.ok_or_else(|| UserError::usage("the file contains no readable PEM certificate"))?;
+        let leaf =
+            leaf(chain).ok_or_else(|| UserError::usage("the file contains no readable PEM certificate"))?;
         let (gateway, _) = compile_committed(self, 0).map_err(|errors| rejection_error(&errors))?;
         // The daemon would turn that on with the new revision.
         if gateway.radius.iter().any(|radius| radius.restrictions.warn_only) {
@@ -111,7 +109,7 @@ impl GatewaySource {
         }
 
         let mut renewed = self.clone();
-        if chain_file == key_file {
+        if chain_file == key_file && chain != key {
             let both = [chain.as_bytes(), b"\n", key.as_bytes()].concat();
             renewed.files.insert(chain_file.to_owned(), Secret::from(both));
         } else {
@@ -122,8 +120,9 @@ impl GatewaySource {
         let (_, mut diagnostics) = renewed.complete(Path::new(""));
         // The expired certificate of another connection must not keep this one from being renewed.
         let now_s = crate::crl_cache::local_time_s();
-        let sent = Credential::from_pem(chain.as_bytes(), key.as_bytes()).map_or(certificates, |it| it.chain);
-        if needed_of(&sent).all(|it| (it.valid.0..=it.valid.1).contains(&now_s)) {
+        let is_valid = |it: &Certificate| (it.valid.0..=it.valid.1).contains(&now_s);
+        let credential = Credential::from_pem(chain.as_bytes(), key.as_bytes());
+        if credential.is_ok_and(|it| it.chain_at(now_s).all(is_valid)) {
             diagnostics.retain(|it| it.code != Code::Expired);
         }
         if diagnostics.iter().any(Diagnostic::is_error) {
@@ -220,6 +219,15 @@ mod tests {
             applied.keep_renewed(&[new.clone(), old.clone()], None);
             assert_eq!(applied.files["gw.pem"], files["gw.pem"], "{connections:?}");
         }
+    }
+
+    #[test]
+    fn combined_file_in_force_stays_as_it_is() {
+        let (old, files) = (stored(&[["a", "both.pem", "both.pem"]], ""), with_all_files("").files);
+        let new = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
+        let mut applied = old.clone();
+        applied.keep_renewed(&[new.clone(), old], None);
+        assert_eq!(applied, new);
     }
 
     #[test]

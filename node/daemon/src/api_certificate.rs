@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crypto::Secret;
+use crypto::certificate::without_replaced;
 use crypto::container::{Contents, put_leaf_first};
 use ipsec::types::Millis;
 use node_api::error::{UserError, describe_io_error};
@@ -127,8 +128,9 @@ pub fn no_state() -> UserError {
 /// Also describes a certificate that has expired or is not valid yet. It is still served, because a client may pin it.
 async fn read_config([chain, key]: &[PathBuf; 2]) -> ControlResult<(Arc<ServerConfig>, Option<String>)> {
     let certificates = read(chain).await?.certificates;
-    let expiry = certificates.first().and_then(|leaf| Expiry::of(leaf, local_time_s(), format_time));
-    let invalidity = expiry.filter(|it| !it.is_valid).map(|it| format!("api_cert: {}", it.text));
+    let now_s = local_time_s();
+    let expiries = without_replaced(&certificates, &[], now_s).map(|it| Expiry::of(it, now_s, format_time));
+    let invalidity = expiries.flatten().find(|it| !it.is_valid).map(|it| format!("api_cert: {}", it.text));
     let chain = certificates.iter().map(|it| it.as_der().to_vec().into()).collect();
     let der = read(key).await?.key.and_then(|pem| PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok());
     let der = der.ok_or_else(|| UserError::usage(format!("{} contains no key", key.display())))?;

@@ -108,7 +108,7 @@ impl Endpoint {
         let own_auth = if eap.eap_only {
             Ok(Payloads::default().with(Payload::IdR(id_r)))
         } else if half_open.permit.admit_surcharge(surcharge_us) {
-            authentication::by_certificate(half_open, id_r, credential)
+            authentication::by_certificate(half_open, id_r, credential, ctx)
         } else {
             return Err(DropReason::Quota);
         };

@@ -174,7 +174,7 @@ impl Endpoint {
             half_open.permit.charge(work::of_signature(key.map_or(0, |key| usize::from(key.bits()) / 8)));
         }
         let server = session.server.get_or_insert_with(|| Server::new(ctx.rng));
-        let heard = server.process(flight, credential, authorities);
+        let heard = server.process(flight, credential, authorities, ctx.certificate_time_s());
         let FlightOutput { response, established } =
             heard.map_err(|error| Failure::from(Reason::from(error)).on(presented))?;
         // Each flight replays the earlier ones, so a peer must not send one in pieces without the flag for that.

@@ -22,7 +22,7 @@ use super::Compiler;
 use super::peer_keys::policy_oid;
 use crate::crl_cache::local_time_s;
 use crate::diagnostic::Code;
-use crate::expiry::{Expiry, needed_of};
+use crate::expiry::Expiry;
 use crate::model::{Located, values};
 use crate::notes::Notes;
 use crate::reader::Reader;
@@ -360,12 +360,7 @@ impl<'a> Compiler<'a> {
             self.notes.error(Code::File, &cert.span, text);
             return None;
         }
-        let now_s = self.context.now_s.unwrap_or_default();
-        // The file's roots are not sent, but a client that trusts one needs no cross-certificate of its key.
-        let has_expired_ca = credential.chain[1..].iter().any(|ca| ca.valid.1 < now_s);
-        let in_file = if has_expired_ca { self.certificates(&cert) } else { Vec::new() };
-        let roots = in_file.iter().filter(|it| it.is_self_issued() && it.valid.1 >= now_s);
-        for certificate in needed_of(roots.chain(&credential.chain)) {
+        for certificate in credential.chain_at(self.context.now_s.unwrap_or_default()) {
             self.check_validity(certificate, &cert, true);
         }
         let own = credential.certificate();

@@ -24,7 +24,7 @@ use node_config::GatewaySource;
 use node_config::active::conflicts;
 use node_config::active::conflicts::Conflict;
 use node_config::active::source_of;
-use node_config::expiry::{Expiry, needed_of};
+use node_config::expiry::Expiry;
 use node_control::config::{ConfigSource, ConfigStore, Enforced, blocking, revision_conflict};
 use node_control::radius_restrictions::Support;
 use node_control::{ControlResult, Handle, call};
@@ -349,7 +349,7 @@ fn new_conflicts(
 fn newly_expired(old: &Gateway, new: &Gateway, now_s: i64) -> BTreeSet<String> {
     let expired = |gateway: &Gateway| -> BTreeSet<String> {
         let own =
-            gateway.connections.iter().filter_map(|it| it.credential()).flat_map(|it| needed_of(&it.chain));
+            gateway.connections.iter().filter_map(|it| it.credential()).flat_map(|it| it.chain_at(now_s));
         let expiries =
             own.filter(|it| it.valid.1 < now_s).filter_map(|it| Expiry::of(it, now_s, format_time));
         expiries.map(|expiry| expiry.text).collect()

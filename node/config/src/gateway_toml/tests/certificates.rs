@@ -143,8 +143,12 @@ fn certificate_errors_are_reported_at_reference() {
         let source = source(STAFF, &[("corp-ca.pem", ca), ("gw.pem", &chain), ("gw.key", &below.key)]);
         assert!(!diagnose(&source).concat().contains("expired on"), "an expired copy");
         let connection = compile(&source, 1).unwrap().connections.remove(0);
-        let sent = &connection.credential().unwrap().chain;
-        assert!(sent[1].valid.1 > sent[2].valid.1, "the valid copy goes first");
+        let own = connection.credential().unwrap();
+        let ends = |now_s| Vec::from_iter(own.chain_at(now_s).skip(1).map(|it| it.valid.1));
+        let in_file = [own.chain[1].valid.1, own.chain[2].valid.1];
+        let (first_end, last_end) = (in_file[0].min(in_file[1]), in_file[0].max(in_file[1]));
+        assert_eq!(ends(first_end), in_file, "valid copies keep their order");
+        assert_eq!(ends(first_end + 1), [last_end], "the expired copy is not sent");
     }
     let cases = [
         (
