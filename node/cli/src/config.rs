@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
-use ipsec::policy::{Dialect, Gateway};
+use ipsec::policy::Dialect;
 use node_api::error::{Exit, UserError};
 use node_api::output::{Format, Rows, agreeing, counted, or_dash};
 use node_api::{
@@ -18,9 +18,8 @@ use node_api::{
 use node_config::GatewaySource;
 use node_control::call;
 use node_control::config::{discards_settings, is_revision_conflict, revision_conflict};
-use node_pki::directory::Directory;
 
-use super::pki::handover;
+use super::pki::handover::{self, CaKey};
 use super::setup::questions::Questions;
 use super::{Context, config_files};
 
@@ -99,14 +98,14 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
             context.finish(&diff, diff_text, |diff| change_rows(&diff.changes))
         }
         ConfigCommand::Apply { file, comment, base, if_revision } => {
-            let (source, ca_dir) = load(&file, context)?;
+            let (source, ca_key) = load(&file, context)?;
             if base.or(if_revision).is_none() && std::io::stdin().is_terminal() {
                 confirm_if_outdated(&source, context)?;
             }
             let call =
                 call::ConfigApply { source: source.into(), comment, if_revision: base.or(if_revision) };
             let apply = || context.slow_call(call, CHANGE_TIMEOUT);
-            match handover::around_apply(ca_dir.as_deref(), context, apply) {
+            match handover::around_apply(ca_key, context, apply) {
                 Err(error) if base.is_some() => Err(base_error(error)),
                 result => print_applied(&result?, context),
             }
@@ -178,7 +177,7 @@ fn dialect(context: &Context) -> Result<Dialect, UserError> {
 
 /// Reads and validates a file. Prints diagnostics to stderr and fails if there is an error. Also returns the
 /// directory with the key of the issuing CA.
-pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, Option<PathBuf>), UserError> {
+pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, Option<CaKey>), UserError> {
     let of_cluster = dialect(context);
     // Errors in the file are reported even without a daemon.
     let dialect = *of_cluster.as_ref().unwrap_or(&Dialect::LATEST);
@@ -219,15 +218,8 @@ pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, Option<Pat
             loaded.source.mark_path_rules();
         }
     }
-    let ca_dir = loaded.gateway.as_ref().and_then(|gateway| ca_dir(path, gateway));
-    Ok((loaded.source, ca_dir))
-}
-
-/// Returns the directory with the key of the issuing CA, for the configuration in the file `path`, unless it is that of another CA.
-pub fn ca_dir(path: &Path, gateway: &Gateway) -> Option<PathBuf> {
-    let ca = gateway.issuing_ca.as_ref()?;
-    let key = Path::new(".").join(path.parent()?).join(&ca.key_file);
-    key.parent().filter(|dir| Directory::issuer(dir).is_none_or(|id| id == ca.id)).map(Path::to_owned)
+    let ca_key = loaded.gateway.as_ref().and_then(|gateway| CaKey::of(path, gateway));
+    Ok((loaded.source, ca_key))
 }
 
 pub fn show(shown: &ConfigShown) -> String {

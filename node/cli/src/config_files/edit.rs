@@ -66,7 +66,7 @@ fn apply(
     let mut stdin = std::io::stdin().lock();
     let is_terminal = stdin.is_terminal();
     let mut questions = Questions::new(is_terminal.then_some(&mut stdin as &mut dyn BufRead));
-    let (source, ca_dir) = loop {
+    let (source, ca_key) = loop {
         match load(file, context) {
             Ok(loaded) => break loaded,
             Err(error) if error.exit != Exit::Usage => return Err(error),
@@ -92,7 +92,7 @@ fn apply(
     }
     let call = call::ConfigApply { source: source.into(), comment, if_revision: Some(base) };
     let apply = || context.slow_call(call, CHANGE_TIMEOUT);
-    handover::around_apply(ca_dir.as_deref(), context, apply).map(Some).map_err(base_error)
+    handover::around_apply(ca_key, context, apply).map(Some).map_err(base_error)
 }
 
 /// Creates the directory for the export, in memory if possible because it holds secrets.

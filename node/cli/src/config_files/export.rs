@@ -11,7 +11,6 @@ use node_control::wire::ExportContent;
 
 use super::directory;
 use crate::Context;
-use crate::config::ca_dir;
 use crate::pki::handover;
 
 /// The default time limit of the reply, which carries every file.
@@ -22,7 +21,7 @@ pub fn export(dir: &Path, context: &Context) -> Result<Exit, UserError> {
     let (main, files) = directory::write(&source, dir)?;
     // `pki` accepts the exported key as a CA's directory, which has no records.
     let (gateway, _) = examine(&source.relocated().unwrap_or(source), 0);
-    if let Some(ca_dir) = gateway.and_then(|gateway| ca_dir(&main, &gateway)) {
+    if let Some(ca_dir) = gateway.and_then(|gateway| handover::CaKey::of(&main, &gateway)?.dir) {
         handover::mark(&ca_dir, context);
     }
     let done = ConfigExported { revision, confirmed, file: main.display().to_string(), files };

@@ -8,8 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use ipsec::policy::Gateway;
 use node_api::error::UserError;
 use node_api::text::abridged;
 use node_api::{CertificateKind, ClusterCertificates};
@@ -27,22 +28,39 @@ const RECORDS_PER_CALL: usize = 10_000;
 /// The most users that the warning of a late handover names.
 const NAMES_LISTED_MAX: usize = 100;
 
-/// Runs `apply` for a revision whose CA has its key in `dir`. The records go first, so that a certificate that was revoked in
-/// the directory is never accepted.
+/// The key of the issuing CA in a configuration.
+pub struct CaKey {
+    /// The key's directory, unless it is that of another CA.
+    pub dir: Option<PathBuf>,
+}
+
+impl CaKey {
+    /// Returns the key that the configuration in the file `path` names.
+    pub fn of(path: &Path, gateway: &Gateway) -> Option<CaKey> {
+        let ca = gateway.issuing_ca.as_ref()?;
+        let key = Path::new(".").join(path.parent()?).join(&ca.key_file);
+        let dir = key.parent().filter(|dir| Directory::issuer(dir).is_none_or(|id| id == ca.id));
+        Some(CaKey { dir: dir.map(Path::to_owned) })
+    }
+}
+
+/// Runs `apply` for a revision that may name `key`. The records go first, so that a certificate that was revoked in the
+/// directory is never accepted.
 pub fn around_apply<T>(
-    dir: Option<&Path>,
+    key: Option<CaKey>,
     context: &Context,
     apply: impl FnOnce() -> Result<T, UserError>,
 ) -> Result<T, UserError> {
-    let Some(dir) = dir else { return apply() };
+    let Some(CaKey { dir }) = key else { return apply() };
     let known = list(None, false, context)?;
-    let has_records = files::exists(&dir.join(RECORDS));
+    let has_records = dir.as_ref().is_some_and(|dir| files::exists(&dir.join(RECORDS)));
     if !has_records && known.issuer.is_none() {
         context.out.warn(&format!(
-            "note: there is no {RECORDS} beside the authority's key, so the cluster cannot revoke earlier certificates; \
+            "note: the authority has no {RECORDS} beside its key, so the cluster cannot revoke earlier certificates; \
              `pontoon pki list --dir DIR` gives it the records of a directory"
         ));
     }
+    let Some(dir) = dir.as_deref() else { return apply() };
     // This keeps `pki issue` out of the directory.
     let _lock: Option<File> =
         (has_records || Directory::has_ca(dir)).then(|| directory::lock(dir)).transpose()?;
