@@ -28,10 +28,10 @@ pub const CRL_LEN_MAX: usize = 16 << 20;
 const FOLDER: &str = "revocations";
 /// The most CRLs that are kept for one URL. Normally there is one.
 const LISTS_MAX: usize = 4;
-/// The extension of the file that holds the learned source of a CRL.
+/// The extension of the file that holds the learned source of a CRL. Earlier releases read no other.
 const POINT_EXTENSION: &str = "point";
-/// The file with the learned OCSP responders, and the distribution points that have no CRL yet. It has a folder of its
-/// own, which `retain` leaves alone.
+/// The file with the learned OCSP responders and distribution points. It has a folder of its own, which `retain` leaves
+/// alone.
 const RESPONDERS_FILE: &str = "ocsp/responders";
 /// The part of `WAIT_MAX` that OCSP may take: two responders that time out, and the other nodes.
 const OCSP_WAIT_MAX: Duration = Duration::from_secs(7);
@@ -183,25 +183,23 @@ impl CrlCache {
         self.0.cas_in_use.lock().as_ref().is_none_or(|cas| cas.contains(&IssuerId::of(ca)))
     }
 
-    /// Returns the learned distribution points that have supplied no CRL, and on which a tunnel depends. Returns `None`
-    /// while the tunnels are unknown.
-    pub fn unanswered_points(&self) -> Option<Vec<DistributionPoint>> {
-        let in_use = self.0.cas_in_use.lock().clone()?;
-        Some(self.0.learned.export_if(|source| {
-            source.urls.iter().all(|url| self.get(url).is_none())
-                && source.certificates.iter().any(|ca| in_use.contains(&IssuerId::of(ca)))
-        }))
+    /// Returns the learned distribution points that have a CRL, or on which a tunnel is known to depend.
+    pub fn points(&self) -> Vec<DistributionPoint> {
+        let in_use = self.0.cas_in_use.lock().clone().unwrap_or_default();
+        self.0.learned.export_if(|source| {
+            source.urls.iter().any(|url| self.get(url).is_some())
+                || source.certificates.iter().any(|ca| in_use.contains(&IssuerId::of(ca)))
+        })
     }
 
-    /// Stores the learned URLs that are not stored with a CRL, if they have changed. `saved` keeps the content of the
-    /// file between calls.
+    /// Stores the learned URLs, if they have changed and the tunnels are known. `saved` keeps the content of the file
+    /// between calls.
     pub fn save_urls(&self, gateway: &Gateway, saved: &mut Option<Vec<u8>>) {
-        let Some((dir, points)) = self.0.dir.as_ref().zip(self.unanswered_points()) else { return };
+        let Some(dir) = self.0.dir.as_ref().filter(|_| self.0.cas_in_use.lock().is_some()) else { return };
         let file = dir.join(RESPONDERS_FILE);
         let saved = saved.get_or_insert_with(|| read_bounded(&file, CRL_LEN_MAX).unwrap_or_default());
-        let list =
-            CrlResponse { points, responders: self.0.responders.export_all(), ..CrlResponse::default() };
-        let bytes = list.encode_to_vec();
+        let (points, responders) = (self.points(), self.0.responders.export_all());
+        let bytes = CrlResponse { points, responders, ..CrlResponse::default() }.encode_to_vec();
         // Without a configuration, the stored ones have not been loaded yet.
         if gateway.revision > 0 && bytes != *saved {
             if let Err(error) = write(&file, &bytes) {

@@ -45,12 +45,11 @@ fn respond(cache: &CrlCache, request: &CrlRequest) -> CrlResponse {
             });
             chosen.map(|(url, cached)| describe(url, cached)).collect()
         };
-        let answered = all.iter().filter_map(|(url, _)| cache.learned().export(url));
         return CrlResponse {
             crls: listed(false),
             early_crls: listed(true),
             piece: Vec::new(),
-            points: answered.chain(cache.unanswered_points().unwrap_or_default()).collect(),
+            points: cache.points(),
             responders: cache.responders().export_all(),
         };
     }

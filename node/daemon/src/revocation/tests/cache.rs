@@ -57,6 +57,21 @@ fn cached_crls_are_in_force_immediately_after_restart() {
 }
 
 #[test]
+fn url_that_is_learned_after_its_crl_has_arrived_survives_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = Ca::root("corp");
+    let (gateway, MissingCrl { issuer, anchor, .. }) = (following(&root), missing(&root, &[]));
+    let cache = CrlCache::open(dir.path());
+    cache.store(URL, &root.revoke(&[7], VALID_PERIOD), &certificates(&root)).unwrap();
+    cache.learned().learn(URL, &issuer, anchor);
+    cache.set_cas_in_use(BTreeSet::from([anchor]));
+    cache.save_urls(&gateway, &mut None);
+    let restarted = CrlCache::open(dir.path());
+    restarted.restore_points(&gateway);
+    assert_eq!(restarted.sources(&gateway).len(), 1);
+}
+
+#[test]
 fn postdated_crl_that_an_earlier_release_stored_blocks_no_revocation() {
     let (dir, root, (from, until)) = (tempfile::tempdir().unwrap(), Ca::root("corp"), VALID_PERIOD);
     let cas = certificates(&root);
