@@ -114,8 +114,7 @@ pub(super) fn record(shared: &Shared, url: &str, result: Outcome, now: Instant) 
             shared.observe.metrics().revocations_fetched("failed");
             let longest =
                 row.cached.as_ref().map_or(BACKOFF_MAX, |it| longest_pause(&it.list, shared.now_s()));
-            let failure = Failure { since, why: why.clone(), question: None, skipped_until: None };
-            row.requests.on_failure(failure, longest, now);
+            row.requests.on_failure(Failure::new(since, why.clone(), None), longest, now);
             row.report(&shared.observe, url, why);
         }
     }

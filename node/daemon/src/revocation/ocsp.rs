@@ -62,7 +62,7 @@ pub(super) async fn refresh(shared: Shared) {
     let mut retries = Vec::new();
     for (key, row) in &mut shared.sources.lock().rows {
         if matches!(key, Key::Responder(..)) && row.requests.next <= now {
-            row.requests.failure.take_if(|failure| failure.question.is_none());
+            row.requests.failure.take_if(|failure| failure.is_unknown);
             let link = row.requests.failure.as_ref().and_then(|failure| failure.question.clone());
             retries.extend(link.map(|link| (key.url().clone(), row.of.certificates[0].clone(), link)));
         }
@@ -146,9 +146,9 @@ async fn ask_one(shared: &Shared, url: &String, ca: &Certificate, link: &PathLin
         Err(failure) => failure,
     };
     let why = failure.why.clone();
-    if failure.question.is_some() {
+    if !failure.is_unknown {
         // The memory of an unknown certificate does not delay the retry.
-        if row.requests.failure.take_if(|earlier| earlier.question.is_none()).is_some() {
+        if row.requests.failure.take_if(|earlier| earlier.is_unknown).is_some() {
             row.requests.next = now;
         }
         row.requests.on_failure(failure, RETRY_MAX, now);
@@ -181,7 +181,7 @@ async fn post(
     link: &PathLink,
 ) -> Result<OcspStatus, Failure> {
     let since = Instant::now();
-    let failed = |why: String| Failure { since, why, question: Some(link.clone()), skipped_until: None };
+    let failed = |why: String| Failure::new(since, why, Some(link.clone()));
     let unreachable =
         shared.sources.lock().rows.iter().filter(|(key, _)| key.url() == url).find_map(|(_, row)| {
             row.requests.failure.clone().filter(|failure| failure.skipped_until > Some(since))
@@ -201,7 +201,7 @@ async fn post(
         Ok(Ok(status)) => Ok(status),
         // The status 6 is "unauthorized", which also stands for an unknown certificate (RFC 5019, 2.2.3).
         Ok(Err(error @ (OcspError::Unknown | OcspError::Refused(6)))) => {
-            Err(Failure { question: None, ..failed(error.text().to_owned()) })
+            Err(Failure { is_unknown: true, ..failed(error.text().to_owned()) })
         }
         Ok(Err(error)) => Err(failed(error.text().to_owned())),
         // Some responders refuse an unknown CA with an HTTP status.

@@ -79,10 +79,18 @@ pub(super) struct Failure {
     /// The start of the first request that has failed since the last answer.
     pub since: Instant,
     pub why: String,
-    /// The certificate about which a responder is asked again. Without one, its failure lapses instead.
+    /// The certificate about which a responder was asked.
     pub question: Option<PathLink>,
+    /// Whether it does not know that certificate. Such a failure lapses, and any other is retried.
+    pub is_unknown: bool,
     /// Until when an unreachable responder is skipped.
     pub skipped_until: Option<Instant>,
+}
+
+impl Failure {
+    pub fn new(since: Instant, why: String, question: Option<PathLink>) -> Failure {
+        Failure { since, why, question, is_unknown: false, skipped_until: None }
+    }
 }
 
 impl Key {

@@ -76,12 +76,15 @@ async fn failure_is_reported_only_while_the_ca_has_no_other_source() {
 async fn responder_of_other_certificates_hides_no_failure() {
     let root = Ca::root("corp");
     let other = "http://127.0.0.1:1/other";
-    let mut updater = asking(&[&root], &[CLOSED_PORT, other]);
-    let missing = MissingCrl { responders: vec![CLOSED_PORT.to_owned()], ..missing(&root, &[]) };
-    let (settled, _login) = tokio::sync::oneshot::channel();
-    answer(updater.shared.clone(), Request { missing, settled }, Arc::new(Semaphore::new(1))).await;
-    updater.responder(&root, other, |it| it.on_answer(Instant::now()));
-    assert!(updater.health().contains(UNAVAILABLE));
+    let (refusing, _) = server(ok_response(UNAUTHORIZED), false).await;
+    for own in [CLOSED_PORT, &refusing] {
+        let mut updater = asking(&[&root], &[own, other]);
+        let missing = MissingCrl { responders: vec![own.to_owned()], ..missing(&root, &[]) };
+        let (settled, _login) = tokio::sync::oneshot::channel();
+        answer(updater.shared.clone(), Request { missing, settled }, Arc::new(Semaphore::new(1))).await;
+        updater.responder(&root, other, |it| it.on_answer(Instant::now()));
+        assert!(updater.health().contains(UNAVAILABLE), "{own}");
+    }
 }
 
 #[tokio::test]
