@@ -37,20 +37,23 @@ impl GatewaySource {
         }
         let named = credential_files(&model);
         let is_gone = |name: &&str| !named.values().any(|names| names.contains(name));
-        for (&[chain_file, _], connections) in &named {
-            let Some(applied) = self.files.get(chain_file).and_then(leaf) else { continue };
-            let mut candidates: Vec<_> = in_force
-                .iter()
-                .filter(|(.., names)| names.iter().any(|it| connections.contains(it)))
-                .collect();
+        let leaves = Vec::from_iter(named.iter().filter_map(|([chain_file, _], connections)| {
+            Some((*chain_file, leaf(self.files.get(*chain_file)?)?, connections))
+        }));
+        for (chain_file, applied, connections) in &leaves {
+            // One certificate may be named in several ways.
+            let same = leaves.iter().filter(|(_, leaf, _)| leaf == applied);
+            let sharing = Vec::from_iter(same.flat_map(|(.., names)| names.iter()));
+            let mut candidates: Vec<_> =
+                in_force.iter().filter(|(.., names)| names.iter().any(|it| sharing.contains(&it))).collect();
             // The connection may have been renamed. Then its identity selects the certificate.
             if candidates.is_empty() {
                 candidates.extend(in_force.iter().filter(|(.., names)| names.iter().any(is_gone)));
             }
-            if candidates.iter().any(|(leaf, ..)| *leaf == applied) {
+            if candidates.iter().any(|(leaf, ..)| leaf == applied) {
                 continue;
             }
-            let renewed = candidates.into_iter().filter(|(leaf, ..)| was_replaced(&applied, leaf)).find_map(
+            let renewed = candidates.into_iter().filter(|(leaf, ..)| was_replaced(applied, leaf)).find_map(
                 |(_, chain, key, names)| {
                     let name = connections.iter().find(|it| names.contains(it)).unwrap_or(&connections[0]);
                     self.with_certificate(chain, key, Some(name)).ok()
@@ -58,7 +61,7 @@ impl GatewaySource {
             );
             if let Some(renewed) = renewed {
                 *self = renewed;
-                kept.push(chain_file.to_owned());
+                kept.push((*chain_file).to_owned());
             }
         }
         kept
@@ -214,10 +217,12 @@ mod tests {
         let (a, added) = (["a", "gw.pem", "gw.key"], ["added", "gw.pem", "gw.key"]);
         let (old, files) = (stored(&[a], ""), with_all_files("").files);
         let new = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
-        for connections in [[a, added], [added, a]] {
+        for connections in [[a, added], [added, a], [a, ["added", "both.pem", "both.pem"]]] {
             let mut applied = GatewaySource { files: old.files.clone(), ..stored(&connections, "") };
             applied.keep_renewed(&[new.clone(), old.clone()], None);
-            assert_eq!(applied.files["gw.pem"], files["gw.pem"], "{connections:?}");
+            for [_, chain_file, _] in connections {
+                assert_eq!(leaf(&applied.files[chain_file]), leaf(&files["gw.pem"]), "{connections:?}");
+            }
         }
     }
 

@@ -190,10 +190,10 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
         let change = Change::new(self, target.source.clone(), CrlRemoval::Refused).await?;
         // A revision that came after the check may have revoked a certificate.
         let checked = Some(change.previous);
-        let adds_key = |it: &api::ConfigChange| {
-            it.old.is_none() && it.key.starts_with("authorities.") && it.key.ends_with(".key")
+        let sets_key = |it: &api::ConfigChange| {
+            it.new.is_some() && it.key.starts_with("authorities.") && it.key.ends_with(".key")
         };
-        let restores_key = change.changes.iter().any(adds_key);
+        let restores_key = change.changes.iter().any(sets_key);
         let mut applied =
             change.commit(self, |_| self.config_apply(target.source, None, None, checked)).await?;
         applied.notices.extend(restores_key.then(|| {
