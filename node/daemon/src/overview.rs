@@ -30,6 +30,8 @@ pub struct Overview {
     pub stats: BTreeMap<NodeId, NodeStats>,
     /// The nodes that responded but do not count as replicas.
     pub lagging: BTreeMap<NodeId, Lag>,
+    /// Whether an entry was committed recently.
+    pub is_committing: bool,
     /// Whether this node's actors are running.
     pub started: bool,
     /// This node's name and address, which the state lacks while the node joins.
@@ -51,10 +53,12 @@ impl Overview {
         let stats = stats::gather_from(nodes.iter().copied(), rpc, wanted, stats::RPC_TIMEOUT).await;
         let raft = cluster.status();
         replication.follow_voters(&raft.voters);
+        let (now, lag_max) = (Instant::now(), cluster.timing().lag_max());
         Overview {
             state: cluster.state(),
             raft,
-            lagging: replication.observe(&nodes, &stats, Instant::now(), cluster.timing().lag_max()),
+            lagging: replication.observe(&nodes, &stats, now, lag_max),
+            is_committing: replication.is_committing(now, lag_max),
             stats,
             started: cluster.is_started(),
             me: cluster.identity().me.clone(),

@@ -1,13 +1,11 @@
 //! Decides which members replicate the log, and so which voters count as spare.
 //!
 //! Responding to a request proves only that a process runs. The monitor gives each member a target, the head of the log
-//! at
-//! one moment, and replaces it when the member reaches it. A member that misses its target for `Timing::lag_max` lags.
+//! at one moment, and replaces it when the member reaches it. A member that misses its target for `Timing::lag_max` lags.
 //! Lag is measured in time, not in entries, so the result does not depend on the commit rate.
 //!
 //! Every node runs its own monitor on the statistics that it gathers. The result affects reports and the safety checks
-//! of
-//! `leave`, `drain` and `members remove`; Raft does not use it.
+//! of `leave`, `drain` and `members remove`; Raft does not use it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -50,6 +48,8 @@ pub struct ReplicationMonitor(Arc<Mutex<History>>);
 struct History {
     /// The commit index at the last observation.
     committed: u64,
+    /// When it last rose.
+    committed_at: Option<Instant>,
     targets: BTreeMap<NodeId, Target>,
     voters: Vec<NodeId>,
 }
@@ -98,6 +98,11 @@ impl ReplicationMonitor {
         history.targets.retain(|node, _| before.contains(node) || !voters.contains(node));
     }
 
+    /// Returns whether the commit index has risen within `lag_max`. On slow disks it does although all voters lag.
+    pub fn is_committing(&self, now: Instant, lag_max: Duration) -> bool {
+        self.0.lock().committed_at.is_some_and(|at| now.saturating_duration_since(at) <= lag_max)
+    }
+
     /// Records one round of responses from `members` and returns those that responded but lag.
     pub fn observe(
         &self,
@@ -113,7 +118,9 @@ impl ReplicationMonitor {
         // Without the leader's response, the head must not fall to the position of a lagging node.
         let known = if leader.is_some() { 0 } else { history.committed };
         let committed = stats.values().filter_map(|it| it.committed).fold(known, u64::max);
-        history.committed = committed;
+        if committed > std::mem::replace(&mut history.committed, committed) {
+            history.committed_at = Some(now);
+        }
         let unlinked = leader.map_or(&[][..], |leader| &leader.unlinked);
         let faulty = leader.map_or(&[][..], |leader| &leader.faulty);
         let leader = leader.and_then(|leader| leader.replica.as_ref());

@@ -52,6 +52,19 @@ fn replica(stats: &mut BTreeMap<NodeId, NodeStats>, node: u64) -> &mut ReplicaSt
 }
 
 #[test]
+fn slow_voters_lag_but_commit() {
+    let mut script = Script::new();
+    for step in 11..20 {
+        script.observe(&responses([99, step, step], [step; 3]));
+    }
+    let stats = responses([99, 20, 20], [20; 3]);
+    assert_eq!(script.observe(&stats).len(), 2);
+    assert!(script.monitor.is_committing(script.now, LAG_MAX));
+    script.hold(&stats);
+    assert!(!script.monitor.is_committing(script.now, LAG_MAX));
+}
+
+#[test]
 fn member_without_link_from_leader_lags_even_on_an_idle_log() {
     let mut stats = responses([10; 3], [10; 3]);
     stats.get_mut(&NodeId(2)).unwrap().unlinked = vec![3];

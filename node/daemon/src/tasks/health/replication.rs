@@ -29,7 +29,8 @@ fn check_quorum(observe: &Observe, overview: &Overview, joining: bool) {
     };
     // A voter that is only starting or unverified has not failed to store an entry yet.
     let is_stalled = |node| matches!(overview.lagging.get(&node), Some(Lag::Snapshot(_) | Lag::Behind(_)));
-    let can_commit = has_quorum && overview.has_majority(|node| overview.is_up(node) && !is_stalled(node));
+    let stores_entries = |node| overview.is_up(node) && (overview.is_committing || !is_stalled(node));
+    let can_commit = has_quorum && overview.has_majority(stores_entries);
     observe.check(HealthCode::NoQuorum, !joining && voters > 0 && !can_commit, count);
     // A cluster of one node is a deliberate choice.
     let lone = overview.state.members().len() == 1;
