@@ -138,12 +138,10 @@ impl PeerMonitor {
         };
         let owned = || state.segments().owned_by(node).map(|(segment, _)| segment);
         let has_nat = owned().any(|segment| self.0.pinned.borrow().contains(&segment));
-        let (has_bound_tunnels, needs_relay) = if state.members().has_own_addresses(node) {
-            (state.sas().count(owned()).ike > 0, !has_nat)
-        } else {
-            (has_nat, !owned().any(|segment| segment == Segment(0)))
-        };
-        let may_carry_traffic = !(needs_relay && fault.symptoms.any(Symptoms::UDP | Symptoms::LARGE_UDP));
+        let has_own_addresses = state.members().has_own_addresses(node);
+        let has_bound_tunnels = if has_own_addresses { state.sas().count(owned()).ike > 0 } else { has_nat };
+        let is_holder = owned().any(|segment| segment == Segment(0));
+        let may_carry_traffic = has_own_addresses && has_nat || !fault.symptoms.stop_the_relay(is_holder);
         let is_draining = state.members().get(node).is_some_and(|member| member.draining != Draining::No);
         !(has_bound_tunnels && may_carry_traffic && fault.may_keep_tunnels) || is_draining
     }

@@ -210,7 +210,8 @@ impl Judge {
         judgement.next_leader = self.choose_leader(leader, comparison.as_ref());
         self.describe_links(&mut judgement);
         let may_serve = !members.is_witness(self.me) && voters.iter().any(|set| set.contains(&self.me));
-        judgement.is_taken_out = judgement.faulty.contains_key(&self.me) && may_serve && !seen.serves;
+        judgement.is_taken_out =
+            judgement.faulty.contains_key(&self.me) && may_serve && self.report.serves_nothing;
         judgement
     }
 

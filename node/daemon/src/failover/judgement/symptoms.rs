@@ -58,6 +58,12 @@ impl Symptoms {
     /// Packets that the observer relays to the peer may be lost.
     pub const RELAY: Symptoms = Self::union(&[Self::UDP_OUT, Self::LARGE_UDP_OUT, Self::LOSS_OUT]);
 
+    /// Returns whether a node with these symptoms is of no use for relayed traffic. Its own tunnels prefer some loss to a
+    /// takeover that ends them, but a holder also relays for the tunnels of the healthy nodes.
+    pub fn stop_the_relay(self, is_holder: bool) -> bool {
+        self.any(Self::UDP | if is_holder { Self::DEGRADED } else { Self::LARGE_UDP })
+    }
+
     const fn union(all: &[Symptoms]) -> Symptoms {
         match all {
             [] => Symptoms::NONE,
@@ -136,6 +142,22 @@ impl BitOrAssign for Symptoms {
 #[cfg(test)]
 mod tests {
     use super::Symptoms as S;
+
+    #[test]
+    fn loss_stops_the_relay_only_of_a_holder() {
+        for (symptoms, expected) in [
+            (S::DISK | S::TCP_IN, [false, false]),
+            (S::LOSS_OUT, [false, true]),
+            (S::LARGE_UDP_IN, [true, true]),
+            (S::UDP_OUT, [true, true]),
+        ] {
+            assert_eq!(
+                [false, true].map(|is_holder| symptoms.stop_the_relay(is_holder)),
+                expected,
+                "{symptoms:?}"
+            );
+        }
+    }
 
     #[test]
     fn description_names_the_cause_and_its_direction() {
