@@ -307,7 +307,11 @@ impl Context {
         human: impl FnOnce(&T) -> String,
         rows: impl FnOnce(&T) -> Rows,
     ) -> Result<Exit, UserError> {
-        self.out.document(body, human, rows)?;
+        let committed = |error: UserError| UserError {
+            what: format!("the change is committed; {}", error.what),
+            ..error
+        };
+        self.out.document(body, human, rows).map_err(committed)?;
         let late =
             unanswered.iter().filter(|it| it.still_serving).map(|it| format!("{}: {}", it.node, it.why));
         let late: Vec<String> = late.collect();
