@@ -299,6 +299,12 @@ impl Credential {
     pub fn chain_at(&self, now_s: i64) -> impl Iterator<Item = &Certificate> {
         without_replaced(&self.chain, &self.roots, now_s)
     }
+
+    /// Returns those of `chain_at` that the file has no successor for when they expire.
+    pub fn needed_at(&self, now_s: i64) -> impl Iterator<Item = &Certificate> {
+        self.chain_at(now_s)
+            .filter(|it| self.chain_at(it.valid.1.saturating_add(1)).any(|later| later == *it))
+    }
 }
 
 /// Leaves out each CA certificate of `chain` that is not valid at `now_s`, if `chain` or `roots` has a valid one of that

@@ -195,6 +195,12 @@ pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, Option<CaK
         .why("they decide how strongSwan's files are read")
         .hint("run the command on a gateway"));
     }
+    // An expired certificate that is in force, or was renewed since, must not keep a change from removing access. From
+    // this dialect on, all daemons refuse any other.
+    loaded.excuse_expiry(|source| {
+        let preview = || context.slow_call(diff_call(source), CHANGE_TIMEOUT);
+        dialect >= Dialect::V6 && preview().is_ok_and(|diff| diff.conflicts.is_empty())
+    });
     let report = &loaded.report;
     if report.has_errors() || !(context.out.quiet || report.diagnostics.is_empty()) {
         context.out.warn(&report.render(context.out.colour_errors));

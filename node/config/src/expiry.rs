@@ -9,6 +9,8 @@ const WARNING_MAX_S: i64 = 14 * 86_400;
 /// A short-lived certificate is reported in the last quarter of its lifetime. ACME clients renew it before the last third.
 const LIFETIME_DIVISOR: i64 = 4;
 
+pub const EXPIRED: &str = "expired on";
+
 #[derive(Debug)]
 pub struct Expiry {
     /// False if the certificate has expired or is not valid yet.
@@ -21,7 +23,7 @@ impl Expiry {
     pub fn of(certificate: &Certificate, now_s: i64, date: fn(i64) -> String) -> Option<Expiry> {
         let (from, until) = certificate.valid;
         let (is_valid, verb, at) = if now_s > until {
-            (false, "expired on", until)
+            (false, EXPIRED, until)
         } else if now_s < from {
             (false, "is not valid before", from)
         } else if until - now_s < WARNING_MAX_S.min((until - from) / LIFETIME_DIVISOR) {

@@ -44,12 +44,12 @@ impl GatewaySource {
             // One certificate may be named in several ways.
             let same = leaves.iter().filter(|(_, leaf, _)| leaf == applied);
             let sharing = Vec::from_iter(same.flat_map(|(.., names)| names.iter()));
-            let mut candidates: Vec<_> =
-                in_force.iter().filter(|(.., names)| names.iter().any(|it| sharing.contains(&it))).collect();
+            let of = |is_meant: &dyn Fn(&&str) -> bool| {
+                Vec::from_iter(in_force.iter().filter(|(.., names)| names.iter().any(is_meant)))
+            };
             // The connection may have been renamed. Then its identity selects the certificate.
-            if candidates.is_empty() {
-                candidates.extend(in_force.iter().filter(|(.., names)| names.iter().any(is_gone)));
-            }
+            let choices = [of(&|it| connections.contains(it)), of(&|it| sharing.contains(&it)), of(&is_gone)];
+            let candidates = choices.into_iter().find(|it| !it.is_empty()).unwrap_or_default();
             if candidates.iter().any(|(leaf, ..)| leaf == applied) {
                 continue;
             }
@@ -224,6 +224,16 @@ mod tests {
                 assert_eq!(leaf(&applied.files[chain_file]), leaf(&files["gw.pem"]), "{connections:?}");
             }
         }
+    }
+
+    #[test]
+    fn certificate_in_two_files_stays_renewed_in_one() {
+        let old = stored(&[["a", "gw.pem", "gw.key"], ["b", "both.pem", "both.pem"]], "");
+        let files = with_all_files("").files;
+        let new = old.with_certificate(&files["gw.pem"], &files["gw.key"], Some("a")).unwrap();
+        let mut applied = old.clone();
+        applied.keep_renewed(&[new.clone(), old], None);
+        assert_eq!(applied, new);
     }
 
     #[test]

@@ -19,9 +19,9 @@ use node_api::error::UserError;
 use node_io::clock::{Clock, SystemClock};
 use toml_parser::lexer::TokenKind;
 
-use super::gateway_toml::{Context, validate};
+use super::gateway_toml::{Context, compile, validate};
 use super::{ipsec_conf, limits, swanctl};
-use crate::diagnostic::{Code, Diagnostic, Report};
+use crate::diagnostic::{Code, Diagnostic, Level, Report};
 use crate::model::Table;
 use crate::notes::Notes;
 use crate::redaction::NOT_A_FILE;
@@ -59,6 +59,19 @@ pub struct Loaded {
     pub report: Report,
     /// `None` if there is an error.
     pub gateway: Option<Gateway>,
+}
+
+impl Loaded {
+    /// If expired certificates of the gateway are the only errors and `is_harmless` agrees, makes them warnings.
+    pub fn excuse_expiry(&mut self, is_harmless: impl FnOnce(&GatewaySource) -> bool) {
+        let is_expiry =
+            |it: &Diagnostic| it.code == Code::Expired && it.text.contains(crate::expiry::EXPIRED);
+        let mut errors = self.report.diagnostics.iter().filter(|it| it.is_error());
+        if self.report.has_errors() && errors.all(is_expiry) && is_harmless(&self.source) {
+            self.gateway = compile(&self.source, 0).ok();
+            self.report.diagnostics.iter_mut().for_each(|it| it.level = Level::Warning);
+        }
+    }
 }
 
 impl GatewaySource {

@@ -131,7 +131,7 @@ async fn read_config([chain, key]: &[PathBuf; 2]) -> ControlResult<(Arc<ServerCo
     let now_s = local_time_s();
     let expiries = without_replaced(&certificates, &[], now_s).map(|it| Expiry::of(it, now_s, format_time));
     let invalidity = expiries.flatten().find(|it| !it.is_valid).map(|it| format!("api_cert: {}", it.text));
-    let chain = certificates.iter().map(|it| it.as_der().to_vec().into()).collect();
+    let chain = without_replaced(&certificates, &[], now_s).map(|it| it.as_der().to_vec().into()).collect();
     let der = read(key).await?.key.and_then(|pem| PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok());
     let der = der.ok_or_else(|| UserError::usage(format!("{} contains no key", key.display())))?;
     Ok((server_config(chain, der)?, invalidity))

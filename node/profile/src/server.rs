@@ -167,13 +167,19 @@ fn root(
     credential: &Credential,
     warnings: &mut Vec<String>,
 ) -> Result<Option<Certificate>, UserError> {
-    let top = credential.chain.last().unwrap_or(credential.certificate());
+    // strongSwan follows only the first certificate of each issuer.
+    let sent = Vec::from_iter(credential.chain_at(node_config::crl_cache::local_time_s()));
+    let issuer_of = |it: &&Certificate| sent.iter().skip(1).copied().find(|ca| it.is_issued_by(ca));
+    let path = Vec::from_iter(std::iter::successors(sent.first().copied(), issuer_of).take(sent.len()));
+    let top = path.last().copied().unwrap_or(credential.certificate());
     let issuer = Identity { kind: IdKind::Dn, data: top.issuer.clone() };
     // A chain may continue past a root, with a cross-certificate from an older one.
-    let is_root =
-        |ca: &Certificate| ca.is_self_issued() && credential.chain.iter().any(|it| it.is_issued_by(ca));
+    let is_root_of = |chain: &[&Certificate], ca: &Certificate| {
+        ca.is_self_issued() && chain.iter().any(|it| it.is_issued_by(ca))
+    };
+    let is_root = |ca: &Certificate| is_root_of(&path, ca);
     if !request.ca.is_empty() {
-        let found = request.ca.iter().find(|ca| is_root(ca)).cloned();
+        let found = request.ca.iter().find(|ca| is_root_of(&sent, ca)).cloned();
         return found.map(Some).ok_or_else(|| {
             UserError::usage("--ca has no root CA that issued the gateway's certificate chain")
                 .why(format!("the chain in local.cert ends with a certificate from {issuer}"))

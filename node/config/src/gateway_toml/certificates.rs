@@ -360,7 +360,7 @@ impl<'a> Compiler<'a> {
             self.notes.error(Code::File, &cert.span, text);
             return None;
         }
-        for certificate in credential.chain_at(self.context.now_s.unwrap_or_default()) {
+        for certificate in credential.needed_at(self.context.now_s.unwrap_or_default()) {
             self.check_validity(certificate, &cert, true);
         }
         let own = credential.certificate();

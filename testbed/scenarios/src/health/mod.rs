@@ -54,6 +54,11 @@ fn certificates(env: &TestEnv) -> Result {
     ensure!(client.initiate(ALICE).is_err(), "a client connected with expired certificates");
     let (http, body) = node.get("/readyz")?;
     ensure!(http == 200, "established tunnels still need the node, but /readyz answers {http}: {body}");
+    // Other changes must remain possible, because they may remove access.
+    node.apply(&format!(
+        "{}\n[secrets.new]\nids = 'new'\npsk = 'a secret of a sufficient length'\n",
+        gateway.toml()
+    ))?;
 
     node.apply(&certified_gateway(env, &root, Key::P256)?.toml())?;
     for code in ["certificate-expired", "certificate-expiring", "ca-expired", "ca-expiring"] {

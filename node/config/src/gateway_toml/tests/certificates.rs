@@ -149,6 +149,7 @@ fn certificate_errors_are_reported_at_reference() {
         let (first_end, last_end) = (in_file[0].min(in_file[1]), in_file[0].max(in_file[1]));
         assert_eq!(ends(first_end), in_file, "valid copies keep their order");
         assert_eq!(ends(first_end + 1), [last_end], "the expired copy is not sent");
+        assert_eq!(own.needed_at(first_end).count(), 2, "nor is its expiry announced");
     }
     let cases = [
         (

@@ -12,7 +12,7 @@ use crate::revocation::health::format_time;
 /// Checks the gateway's own certificate chains and the CAs that connections trust.
 pub(super) fn check(observe: &Observe, gateway: &Gateway, now_s: i64) {
     let connections = gateway.connections.iter();
-    let own = connections.clone().filter_map(|it| it.credential()).flat_map(|it| it.chain_at(now_s));
+    let own = connections.clone().filter_map(|it| it.credential()).flat_map(|it| it.needed_at(now_s));
     let trusted = connections.filter_map(|it| it.remote_auth.trust_store()).flat_map(|it| it.certificates());
     let (own, trusted) = (Findings::of(own, now_s), Findings::of(trusted, now_s));
     for (code, findings) in [
