@@ -116,9 +116,8 @@ impl Evidence<'_> {
                 self.reports.get(&node).map_or(self.is_leader_cut_off(), |report| report.may_lead);
             is_willing && own == Symptoms::NONE && !self.passed_over.contains_key(&node)
         };
-        let has_majority = |set: &BTreeSet<NodeId>| {
-            set.iter().filter(|voter| !self.of(node, **voter).any(for_majority)).count() > set.len() / 2
-        };
+        let counts = |voter: &&NodeId| !self.of(node, **voter).any(for_majority | Symptoms::NO_VOTE);
+        let has_majority = |set: &BTreeSet<NodeId>| set.iter().filter(counts).count() > set.len() / 2;
         is_able && self.voters.iter().all(has_majority)
     }
 

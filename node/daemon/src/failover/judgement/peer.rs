@@ -85,7 +85,10 @@ impl Peer {
 
     /// Returns the symptoms by which the peer is judged.
     pub fn symptoms(&self) -> Symptoms {
-        if self.takes_reports == Some(false) { self.symptoms.only(Symptoms::DOWN) } else { self.symptoms }
+        if self.takes_reports != Some(false) {
+            return self.symptoms;
+        }
+        self.symptoms.only(Symptoms::DOWN) | Symptoms::NO_VOTE.when(self.symptoms.any(Symptoms::TCP))
     }
 
     /// Returns all symptoms, even of a peer that runs an older release.

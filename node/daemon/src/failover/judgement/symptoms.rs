@@ -19,6 +19,8 @@ impl Symptoms {
     pub const APPLY: Symptoms = Symptoms(1 << 3);
     /// The failure detector finds the peer silent, isolated or gone.
     pub const DOWN: Symptoms = Symptoms(1 << 4);
+    /// TCP to a peer of an older release fails. That peer is never blamed, but it counts for no majority.
+    pub const NO_VOTE: Symptoms = Symptoms(1 << 5);
 
     // The symptoms of a link come in pairs: from the peer to the observer, and from the observer to the peer.
     pub const UDP_IN: Symptoms = Symptoms(1 << 8);
@@ -41,7 +43,7 @@ impl Symptoms {
     pub const OWN: Symptoms = Self::union(&[Self::DISK, Self::ENTRIES, Self::PROPOSALS, Self::APPLY]);
     pub const UDP: Symptoms = Self::union(&[Self::UDP_IN, Self::UDP_OUT]);
     pub const LARGE_UDP: Symptoms = Self::union(&[Self::LARGE_UDP_IN, Self::LARGE_UDP_OUT]);
-    const TCP: Symptoms =
+    pub const TCP: Symptoms =
         Self::union(&[Self::TCP_IN, Self::TCP_OUT, Self::LARGE_TCP_IN, Self::LARGE_TCP_OUT]);
     /// The link carries no log or backs no lease.
     pub const BROKEN: Symptoms = Self::union(&[Self::UDP, Self::TCP]);

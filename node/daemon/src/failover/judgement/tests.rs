@@ -130,7 +130,7 @@ impl Judges {
 fn only_the_node_that_explains_all_failures_is_faulty() {
     let all_large = [Large(A, B), Large(B, C), Large(C, A)];
     type Case<'a> = (&'a str, bool, &'a [Defect], &'a [NodeId], Option<NodeId>);
-    let cases: [Case<'_>; 13] = [
+    let cases: [Case<'_>; 14] = [
         ("no fault", false, &[], &[], None),
         ("a follower's disk", false, &[Disk(B)], &[B], None),
         ("the leader's disk", false, &[Disk(A)], &[], None),
@@ -144,6 +144,7 @@ fn only_the_node_that_explains_all_failures_is_faulty() {
         ("large frames on all links", false, &all_large, &[], None),
         ("that, and a disk", false, &[&all_large[..], &[Disk(C)]].concat(), &[C], None),
         ("an older release", false, &[Old(C), Disk(C), Tcp(A, C), Tcp(B, C)], &[], None),
+        ("the leader's links beside one", false, &[Old(C), Large(A, B), Tcp(A, C)], &[A], None),
     ];
     for (what, has_witness, defects, faulty, next_leader) in cases {
         let judgements = Judges::new(has_witness).run(ROUNDS, defects);
