@@ -5,6 +5,7 @@
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use raft::state::NodeId;
 
@@ -20,6 +21,8 @@ const DECAY: u64 = 50;
 /// The delay that shows a full queue, and the rate from which none may show: 80 Mbit/s, at which 20 packets take as long.
 const QUEUEING_US: u64 = 3_000;
 const FAST_RATE: u64 = 20 * RATE_MIN;
+/// A queue holds at least one frame. If the device carries less during the delay, the route has become longer.
+const QUEUE_BYTES_MIN: u64 = 1_500;
 /// The rise of the shortest round trip in a round without loss.
 const RISE_US: u64 = 10;
 
@@ -76,10 +79,16 @@ pub struct ClusterCongestion {
     empty_queue_us: BTreeMap<NodeId, u64>,
     /// The last counters, and the rounds since they were read.
     counters: Option<([u64; 2], u64)>,
-    is_fast: bool,
+    /// The bytes per round in the busier direction.
+    rate: Option<u64>,
+    round_us: u64,
 }
 
 impl ClusterCongestion {
+    pub fn new(round: Duration) -> ClusterCongestion {
+        ClusterCongestion { round_us: round.as_micros() as u64, ..ClusterCongestion::default() }
+    }
+
     /// Returns whether the device is saturated. `round_trips_ms` has the shortest one of the round to each peer that has
     /// responded: a full queue delays every probe, and a busy host only some.
     pub fn round(
@@ -108,15 +117,17 @@ impl ClusterCongestion {
             self.directions[at].round(has_loss[at], had_loss[at], || read.get_or_init(&traffic).map(one_way))
         });
         self.measure_rate(read.into_inner().flatten());
-        let is_queueing = has_loss.contains(&true) && least_delay_us >= Some(QUEUEING_US);
-        is_queueing || self.is_fast && has_full_rate.contains(&true)
+        let holds_a_frame =
+            |us: u64| self.rate.is_none_or(|rate| rate.saturating_mul(us) >= QUEUE_BYTES_MIN * self.round_us);
+        let has_queue = least_delay_us.is_some_and(|us| us >= QUEUEING_US && holds_a_frame(us));
+        has_loss.contains(&true) && has_queue || self.rate >= Some(FAST_RATE) && has_full_rate.contains(&true)
     }
 
     fn measure_rate(&mut self, read: Option<[u64; 2]>) {
         self.counters.iter_mut().for_each(|(_, rounds)| *rounds += 1);
         let Some(now) = read else { return };
         if let Some((before, rounds)) = self.counters.replace((now, 0)) {
-            self.is_fast = (0..2).any(|at| now[at].saturating_sub(before[at]) >= FAST_RATE * rounds);
+            self.rate = (0..2).map(|at| now[at].saturating_sub(before[at]) / rounds).max();
         }
     }
 }
@@ -129,13 +140,14 @@ mod tests {
     fn loss_between_nodes_is_saturation_only_with_a_queue_or_at_a_high_rate() {
         let (near, far) = (NodeId(1), NodeId(2));
         for (what, has_loss, received, round_trip, expected) in [
-            ("a full queue", [true, true], 1, (near, 20), true),
+            ("a full queue", [true, true], RATE_MIN, (near, 20), true),
+            ("a longer route, and only probes", [true, true], 20_000, (near, 7), false),
             ("no queue", [true, true], RATE_MIN, (near, 1), false),
-            ("only a distant peer responds", [true, true], 1, (far, 25), false),
+            ("only a distant peer responds", [true, true], RATE_MIN, (far, 25), false),
             ("a high rate", [true, true], FAST_RATE, (near, 1), true),
             ("loss in the other direction", [false, true], FAST_RATE, (near, 1), false),
         ] {
-            let mut congestion = ClusterCongestion::default();
+            let mut congestion = ClusterCongestion::new(Duration::from_millis(200));
             congestion.round([false; 2], &[(near, 1), (far, 25)].into(), || None);
             let rounds = (0..5).map(|round| {
                 congestion.round(has_loss, &[round_trip].into(), || Some([round * received, 0]))

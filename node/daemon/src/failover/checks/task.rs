@@ -88,7 +88,7 @@ pub fn start(ctx: CheckContext, network: Box<dyn Network>) -> impl Future<Output
         sides,
         memory,
         hold,
-        congestion: ClusterCongestion::default(),
+        congestion: ClusterCongestion::new(interval),
         addresses,
         report,
         round: 0,

@@ -47,6 +47,8 @@ pub struct Link {
     /// The probes since the last large one, and how many of them followed the announcement of another.
     probes_without_large: u64,
     large_overdue_by: Option<u32>,
+    /// The large probes that were announced since the last one arrived.
+    large_awaited: u32,
 }
 
 /// The large probes on one path.
@@ -93,6 +95,7 @@ impl Link {
         let previous = std::mem::replace(&mut self.last_announced, sequence);
         if self.large.iter().all(|large| large.last != sequence) {
             self.large_overdue_by.get_or_insert(0);
+            self.large_awaited = self.large_awaited.saturating_add(1);
         }
         for large in &mut self.large {
             large.in_a_row = if large.last >= previous { large.in_a_row.saturating_add(1) } else { 0 };
@@ -102,6 +105,7 @@ impl Link {
 
     pub fn on_large_probe(&mut self, path: usize, sequence: Option<u64>) {
         self.probes_without_large = 0;
+        self.large_awaited = 0;
         self.large_overdue_by = None;
         let Some(sequence) = sequence else { return };
         let large = &mut self.large[path % PATHS_MAX];
@@ -118,8 +122,10 @@ impl Link {
     /// Records that a device at one end is saturated, so that the losses until now are no fault.
     pub fn on_saturation(&mut self) {
         self.excused = u128::MAX;
-        // A queue that small packets keep full has no room for any large one.
-        self.large_overdue_by = None;
+        // A queue that never has room for a large probe also drops small ones.
+        if self.large_awaited < LARGE_IN_A_ROW || !self.missing.contains(&0) {
+            self.large_overdue_by = None;
+        }
     }
 
     pub fn carries_all_large(&self) -> bool {
@@ -181,7 +187,7 @@ mod tests {
         let (lossy, large) = (S::LOSS_IN | S::SOME_LOSS_IN, S::LARGE_UDP_IN | S::SOME_LOSS_IN);
         let burst: Arrives = |round| (!(160..185).contains(&round)).then_some(round);
         // The small probes, the large ones, and the symptoms without and with saturation.
-        let cases: [(&str, Arrives, Arrives, [Symptoms; 2]); 10] = [
+        let cases: [(&str, Arrives, Arrives, [Symptoms; 2]); 12] = [
             ("all arrive", Some, Some, [S::NONE; 2]),
             ("out of order", |round| Some(round ^ 3), Some, [S::NONE; 2]),
             ("a burst", burst, burst, [S::NONE; 2]),
@@ -190,7 +196,9 @@ mod tests {
             ("one in 4", |round| (round % 4 != 0).then_some(round), Some, [lossy, S::SOME_LOSS_IN]),
             ("29 in 30", |round| (round % 30 == 0).then_some(round), Some, [lossy, S::SOME_LOSS_IN]),
             ("one large in 4", Some, |round| (round % 16 != 0).then_some(round), [large, S::SOME_LOSS_IN]),
-            ("no large ones", Some, |_| None, [large, S::SOME_LOSS_IN]),
+            ("the last large ones", Some, |round| (round < 120).then_some(round), [large, S::SOME_LOSS_IN]),
+            ("no large ones", Some, |_| None, [large; 2]),
+            ("nor one in 20", |round| (round % 20 != 1).then_some(round), |_| None, [large, S::SOME_LOSS_IN]),
             ("none any more", |round| (round < 150).then_some(round), Some, [S::UDP_IN; 2]),
         ];
         for (what, small, large, expected) in cases {

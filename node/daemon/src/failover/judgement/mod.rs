@@ -241,7 +241,8 @@ impl Judge {
             leader: own.1,
             last_log: log.last_log,
             applied: log.applied,
-            may_lead: log.may_campaign && seen.is_available,
+            // The links of a saturated node only seem to work.
+            may_lead: log.may_campaign && seen.is_available && !seen.is_saturated,
             symptoms: self.log.on_round(&log, of_leader.and_then(|peer| peer.report(round))).0,
             peers: entries,
             is_saturated: seen.is_saturated,
