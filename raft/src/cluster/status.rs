@@ -47,6 +47,11 @@ impl Cluster {
         self.inner.echo(node, len, timeout).await
     }
 
+    /// Returns whether large segments from this node reach a majority of the voters other than `without` now.
+    pub async fn reaches_majority(&self, without: NodeId) -> bool {
+        super::recovery::reaches_majority(&self.inner, &self.status().voters, Some(without)).await
+    }
+
     /// On the leader, returns the last log index that each member has acknowledged as durable. Empty on other nodes.
     pub fn matched(&self) -> BTreeMap<NodeId, Option<u64>> {
         self.inner.raft.matched()

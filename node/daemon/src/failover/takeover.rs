@@ -264,7 +264,10 @@ impl Takeovers {
             if !can_commit {
                 let has_target =
                     !self.planned_takeovers(&self.cluster.state(), target.node, reason).is_empty();
-                can_commit = has_target && (reason == Reason::SilentAtElection || self.next_commit().await);
+                // If the fault is really this leader's, a small entry may commit although the assignment would not.
+                can_commit = has_target
+                    && (reason != Reason::Faulty || self.cluster.reaches_majority(target.node).await)
+                    && (reason == Reason::SilentAtElection || self.next_commit().await);
                 if !can_commit {
                     return None;
                 }

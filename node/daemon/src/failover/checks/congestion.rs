@@ -21,8 +21,8 @@ const DECAY: u64 = 50;
 /// The delay that shows a full queue, and the rate from which none may show: 80 Mbit/s, at which 20 packets take as long.
 const QUEUEING_US: u64 = 3_000;
 const FAST_RATE: u64 = 20 * RATE_MIN;
-/// A queue holds at least one frame. If the device carries less during the delay, the route has become longer.
-const QUEUE_BYTES_MIN: u64 = 1_500;
+/// A queue holds at least four frames. If the device carries less during the delay, the route has become longer.
+const QUEUE_BYTES_MIN: u64 = 6_000;
 /// The rise of the shortest round trip in a round without loss.
 const RISE_US: u64 = 10;
 
@@ -117,9 +117,9 @@ impl ClusterCongestion {
             self.directions[at].round(has_loss[at], had_loss[at], || read.get_or_init(&traffic).map(one_way))
         });
         self.measure_rate(read.into_inner().flatten());
-        let holds_a_frame =
+        let holds_frames =
             |us: u64| self.rate.is_none_or(|rate| rate.saturating_mul(us) >= QUEUE_BYTES_MIN * self.round_us);
-        let has_queue = least_delay_us.is_some_and(|us| us >= QUEUEING_US && holds_a_frame(us));
+        let has_queue = least_delay_us.is_some_and(|us| us >= QUEUEING_US && holds_frames(us));
         has_loss.contains(&true) && has_queue || self.rate >= Some(FAST_RATE) && has_full_rate.contains(&true)
     }
 
@@ -141,7 +141,7 @@ mod tests {
         let (near, far) = (NodeId(1), NodeId(2));
         for (what, has_loss, received, round_trip, expected) in [
             ("a full queue", [true, true], RATE_MIN, (near, 20), true),
-            ("a longer route, and only probes", [true, true], 20_000, (near, 7), false),
+            ("a longer route, and only probes", [true, true], 40_000, (near, 17), false),
             ("no queue", [true, true], RATE_MIN, (near, 1), false),
             ("only a distant peer responds", [true, true], RATE_MIN, (far, 25), false),
             ("a high rate", [true, true], FAST_RATE, (near, 1), true),

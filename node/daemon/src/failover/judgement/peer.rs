@@ -3,7 +3,7 @@
 use raft::state::NodeId;
 
 use super::link::Link;
-use super::{Finding, Observations, SYMPTOM_ROUNDS, Symptoms};
+use super::{Finding, Observations, PROOF_ROUNDS, SYMPTOM_ROUNDS, Symptoms};
 use crate::failover::probe::Probe;
 use crate::proto::NodeReport;
 
@@ -30,6 +30,8 @@ pub struct Peer {
     symptoms: Symptoms,
     /// The rounds since the link last had a fault.
     faultless_rounds: u64,
+    /// The rounds for which the echo has failed without a break.
+    failed_echo_rounds: u64,
     /// TCP has worked since the last probe, so the process that sent it still runs.
     is_connected_since_probe: bool,
     failure: Failure,
@@ -60,10 +62,11 @@ impl Peer {
     pub fn on_round(&mut self, (me, peer): (NodeId, NodeId), seen: Observations<'_>, round: u64) {
         let mut echo = seen.echoes.get(&peer).copied().unwrap_or(Symptoms::TCP_OUT);
         self.is_connected_since_probe &= echo == Symptoms::NONE;
+        self.failed_echo_rounds = if echo == Symptoms::NONE { 0 } else { self.failed_echo_rounds + 1 };
         // A takeover would move the load too. If the log stalls as well, that is a symptom of its own.
         if seen.is_saturated || self.report(round).is_some_and(|report| report.is_saturated) {
             self.link.on_saturation();
-            echo = Symptoms::NONE;
+            echo = Symptoms::NO_VOTE.when(self.failed_echo_rounds >= PROOF_ROUNDS);
         }
         let mut symptoms = self.link.symptoms(round) | echo;
         let has_lost_large =
@@ -88,7 +91,8 @@ impl Peer {
         if self.takes_reports != Some(false) {
             return self.symptoms;
         }
-        self.symptoms.only(Symptoms::DOWN) | Symptoms::NO_VOTE.when(self.symptoms.any(Symptoms::TCP))
+        self.symptoms.only(Symptoms::DOWN | Symptoms::NO_VOTE)
+            | Symptoms::NO_VOTE.when(self.symptoms.any(Symptoms::TCP))
     }
 
     /// Returns all symptoms, even of a peer that runs an older release.

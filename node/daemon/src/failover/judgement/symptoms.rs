@@ -19,7 +19,7 @@ impl Symptoms {
     pub const APPLY: Symptoms = Symptoms(1 << 3);
     /// The failure detector finds the peer silent, isolated or gone.
     pub const DOWN: Symptoms = Symptoms(1 << 4);
-    /// TCP to a peer of an older release fails. That peer is never blamed, but it counts for no majority.
+    /// TCP to the peer fails, but an older release or a saturated device excuses that. The peer counts for no majority.
     pub const NO_VOTE: Symptoms = Symptoms(1 << 5);
 
     // The symptoms of a link come in pairs: from the peer to the observer, and from the observer to the peer.

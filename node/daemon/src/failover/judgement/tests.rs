@@ -29,9 +29,10 @@ enum Defect {
     Serving(NodeId),
     /// The node runs an older release.
     Old(NodeId),
+    Saturated(NodeId),
 }
 
-use Defect::{Disk, Large, Loss, Old, Paced, Serving, Tcp, Udp};
+use Defect::{Disk, Large, Loss, Old, Paced, Saturated, Serving, Tcp, Udp};
 
 /// Three voters, of which `A` leads.
 struct Judges {
@@ -117,7 +118,7 @@ impl Judges {
                 down: &ALL.into_iter().filter(|from| has(Udp(*from, me))).collect(),
                 is_available: true,
                 serves: has(Serving(me)),
-                is_saturated: false,
+                is_saturated: has(Saturated(me)),
                 growth_ms: 0,
             };
             (me, judge.on_round(seen))
@@ -163,6 +164,12 @@ fn only_the_node_that_explains_all_failures_is_faulty() {
             );
         }
     }
+}
+
+#[test]
+fn saturated_node_is_no_vote_for_a_leader_whose_tcp_to_it_fails() {
+    let judgements = Judges::new(false).run(2 * ROUNDS, &[Saturated(C), Tcp(A, B), Tcp(A, C)]);
+    assert!(judgements.values().all(|it| it.faulty.keys().eq([&A])), "{judgements:?}");
 }
 
 #[test]
