@@ -23,6 +23,8 @@ const QUEUEING_US: u64 = 3_000;
 const FAST_RATE: u64 = 20 * RATE_MIN;
 /// A queue holds at least four frames. If the device carries less during the delay, the route has become longer.
 const QUEUE_BYTES_MIN: u64 = 6_000;
+/// This delay counts at any rate: a link that the probes alone fill delays the fastest of them by less than four frames.
+const SLOW_QUEUE_US: u64 = 25_000;
 /// The rise of the shortest round trip in a round without loss.
 const RISE_US: u64 = 10;
 
@@ -119,7 +121,8 @@ impl ClusterCongestion {
         self.measure_rate(read.into_inner().flatten());
         let holds_frames =
             |us: u64| self.rate.is_none_or(|rate| rate.saturating_mul(us) >= QUEUE_BYTES_MIN * self.round_us);
-        let has_queue = least_delay_us.is_some_and(|us| us >= QUEUEING_US && holds_frames(us));
+        let has_queue =
+            least_delay_us.is_some_and(|us| us >= SLOW_QUEUE_US || us >= QUEUEING_US && holds_frames(us));
         has_loss.contains(&true) && has_queue || self.rate >= Some(FAST_RATE) && has_full_rate.contains(&true)
     }
 
@@ -141,6 +144,7 @@ mod tests {
         let (near, far) = (NodeId(1), NodeId(2));
         for (what, has_loss, received, round_trip, expected) in [
             ("a full queue", [true, true], RATE_MIN, (near, 20), true),
+            ("a link that the probes fill", [true, true], 10_000, (near, 40), true),
             ("a longer route, and only probes", [true, true], 40_000, (near, 17), false),
             ("no queue", [true, true], RATE_MIN, (near, 1), false),
             ("only a distant peer responds", [true, true], RATE_MIN, (far, 25), false),
