@@ -253,7 +253,9 @@ impl<G: ClusterSource> Heartbeat<G> {
         self.lapses += 1;
         // A single takeover holds the node down for no time.
         if !has_kept_all || self.hold.is_held(before) {
-            self.hold.fail(before, now, Loss::TakenOver);
+            // A faulty node that follows the log has its lease again before it finds that it serves nothing.
+            let is_faulty = self.parts.monitor.judgement().faulty.contains_key(&self.parts.me);
+            self.hold.fail(before, now, if is_faulty { Loss::TakenOut } else { Loss::TakenOver });
         }
         // A lapse is not logged while the process starts or stops without segments.
         if std::mem::take(&mut self.lapse_logged) || takeover::serves(&state, self.parts.me) {

@@ -102,7 +102,10 @@ impl Symptoms {
         let blocked = |protocol: &str, inbound: Symptoms| {
             let port = if self.any(inbound) { own_port } else { peer_port };
             let way = direction(inbound)?;
-            Some(format!("{protocol} port {port} is blocked {way} (a firewall or a route)"))
+            // A handshake needs large frames.
+            let causes =
+                if protocol == "TCP" { "a firewall, a route or an MTU" } else { "a firewall or a route" };
+            Some(format!("{protocol} port {port} is blocked {way} ({causes})"))
         };
         let loss = direction(Self::LOSS_IN)
             .map(|way| format!("many frames {way} are lost (a cable, a switch port or congestion)"));
