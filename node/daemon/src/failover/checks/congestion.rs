@@ -25,6 +25,8 @@ const FAST_RATE: u64 = 20 * RATE_MIN;
 const QUEUE_BYTES_MIN: u64 = 6_000;
 /// This delay counts at any rate: a link that the probes alone fill delays the fastest of them by less than four frames.
 const SLOW_QUEUE_US: u64 = 25_000;
+/// A node that starts on a full link has not seen the empty queue. For these rounds, its whole round trip counts as delay.
+const FIRST_ROUNDS: u64 = 20;
 /// The rise of the shortest round trip in a round without loss.
 const RISE_US: u64 = 10;
 
@@ -79,6 +81,7 @@ pub struct ClusterCongestion {
     had_loss: [bool; 2],
     /// The shortest round trip to each peer. It rises slowly, so that it follows a change of the network.
     empty_queue_us: BTreeMap<NodeId, u64>,
+    rounds: u64,
     /// The last counters, and the rounds since they were read.
     counters: Option<([u64; 2], u64)>,
     /// The bytes per round in the busier direction.
@@ -99,6 +102,7 @@ impl ClusterCongestion {
         round_trips_ms: &BTreeMap<NodeId, u64>,
         traffic: impl Fn() -> Option<[u64; 2]>,
     ) -> bool {
+        self.rounds += 1;
         let rise_us = if has_loss == [false; 2] { RISE_US } else { 0 };
         let delay_us = |(&node, &ms): (&NodeId, &u64)| {
             let round_trip_us = ms * 1_000;
@@ -119,10 +123,14 @@ impl ClusterCongestion {
             self.directions[at].round(has_loss[at], had_loss[at], || read.get_or_init(&traffic).map(one_way))
         });
         self.measure_rate(read.into_inner().flatten());
-        let holds_frames =
-            |us: u64| self.rate.is_none_or(|rate| rate.saturating_mul(us) >= QUEUE_BYTES_MIN * self.round_us);
-        let has_queue =
-            least_delay_us.is_some_and(|us| us >= SLOW_QUEUE_US || us >= QUEUEING_US && holds_frames(us));
+        let is_queue = |us: u64| {
+            let is_too_short = |rate: u64| rate.saturating_mul(us) < QUEUE_BYTES_MIN * self.round_us;
+            let is_route = self.rate.is_some_and(is_too_short);
+            us >= if is_route { SLOW_QUEUE_US } else { QUEUEING_US }
+        };
+        let may_start_in_queue = self.rounds <= FIRST_ROUNDS
+            && round_trips_ms.values().min().is_some_and(|ms| ms * 1_000 >= SLOW_QUEUE_US);
+        let has_queue = may_start_in_queue || least_delay_us.is_some_and(is_queue);
         has_loss.contains(&true) && has_queue || self.rate >= Some(FAST_RATE) && has_full_rate.contains(&true)
     }
 
@@ -152,11 +160,22 @@ mod tests {
             ("loss in the other direction", [false, true], FAST_RATE, (near, 1), false),
         ] {
             let mut congestion = ClusterCongestion::new(Duration::from_millis(200));
-            congestion.round([false; 2], &[(near, 1), (far, 25)].into(), || None);
+            for _ in 0..FIRST_ROUNDS {
+                congestion.round([false; 2], &[(near, 1), (far, 25)].into(), || None);
+            }
             let rounds = (0..5).map(|round| {
                 congestion.round(has_loss, &[round_trip].into(), || Some([round * received, 0]))
             });
             assert_eq!(Vec::from_iter(rounds)[4], expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn long_round_trip_of_a_starting_node_is_a_queue_only_at_first() {
+        for (ms, expected) in [(140, FIRST_ROUNDS), (1, 0)] {
+            let mut congestion = ClusterCongestion::default();
+            let is_saturated = |_: &u64| congestion.round([true, false], &[(NodeId(1), ms)].into(), || None);
+            assert_eq!((0..100).filter(is_saturated).count() as u64, expected, "{ms} ms");
         }
     }
 
