@@ -92,6 +92,14 @@ impl ContinuityGuard {
         self.leader_confirmed.lock().1.elapsed()
     }
 
+    /// Returns whether a leader has sent proofs during the last `period`, none of which shows progress.
+    pub fn is_leader_unconfirmed(&self, period: Duration) -> bool {
+        let sends_proofs = self.last_append.lock().is_some_and(|(append, _)| append.leader_last.is_some());
+        sends_proofs
+            && self.continuity.since_leader_contact() < period
+            && self.since_leader_progress() > period
+    }
+
     pub fn take_last_append(&self) -> Option<AppendSummary> {
         self.last_append
             .lock()

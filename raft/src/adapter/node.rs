@@ -84,6 +84,10 @@ impl RaftNode {
         self.guard.take_last_append()
     }
 
+    pub(crate) fn is_leader_unconfirmed(&self, period: Duration) -> bool {
+        self.guard.is_leader_unconfirmed(period)
+    }
+
     /// Sets the node whose heartbeats and vote requests are refused.
     pub(crate) fn ignore_leader(&self, leader: Option<NodeId>) {
         *self.guard.ignored.lock() = leader;
@@ -93,7 +97,7 @@ impl RaftNode {
         *self.guard.ignored.lock()
     }
 
-    /// Records whether the leader has long committed nothing, although entries are pending and this node's disk works.
+    /// Records whether the leader has long been unable to commit, although this node's disk works.
     pub(crate) fn set_commit_stalled(&self, is_stalled: bool) {
         self.guard.is_commit_stalled.store(is_stalled, Ordering::Relaxed);
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   this node lacks its entries, and reaches a majority without it ──> it refuses its heartbeats and vote requests
-//!   this node has entries that wait, and its own disk works ─────────> `recovery` may start a new era
+//!   entries wait or no majority confirms it, and this disk works ────> `recovery` may start a new era
 //! ```
 //!
 //! Each must last for `lag_max`. The probes usually end such a fault earlier, but a node sends none until its start is
@@ -67,8 +67,10 @@ pub async fn run(node: Weak<Inner>) {
         crate::timing::next_tick(timing.idle_check()).await;
         let Some(node) = node.upgrade() else { return };
         let (status, writes) = (node.raft.status(), node.raft.writes.waiting());
-        let waiting =
-            (status.leader.is_some() && status.last_log > status.committed).then_some(status.committed);
+        // A leader that has restarted keeps its term, and with an idle log nothing else shows that it lacks a majority.
+        let is_unconfirmed = node.raft.is_leader_unconfirmed(timing.lag_max() / 2);
+        let has_pending = status.leader.is_some() && status.last_log > status.committed;
+        let waiting = (has_pending || is_unconfirmed).then_some(status.committed);
         node.raft.set_commit_stalled(commits.check(waiting, writes) >= limit);
 
         let seen = Observation {
