@@ -20,7 +20,7 @@ scenarios! {
     "partial::loss" => |env| taken_out(env, Resource::Loss, Both, Role::Leader, "many frames"),
     /// datagrams from the leader and holder no longer reach one owner: the third node leads, and all keep their segments
     "partial::one_link" => one_link,
-    /// nothing moves for a jumbo MTU on one node, or for a saturated port
+    /// nothing moves for a jumbo MTU on one node, or for a saturated port with or without a queue
     "partial::no_false_moves" => no_false_moves,
     /// a node whose UDP or TCP port is blocked does not become a voter, and `join` names the port
     "partial::blocked_join" => blocked_join,
@@ -86,22 +86,32 @@ fn no_false_moves(env: &TestEnv) -> Result {
     let fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
     let cluster = &fixture.cluster;
     cluster.wait_rebalanced()?;
-    cluster.block_forwarding()?;
     let (holder, owner) = (cluster.leader()?, cluster.follower()?);
+    let policer = "limit rate over 1000 kbytes/second burst 60 kbytes drop";
+    cluster.fabric.add_rule(&format!("iifname {} {policer}", holder.port(Net::Link)))?;
+    send_12_mbit(cluster, holder, owner, OBSERVATION)?;
+    cluster.fabric.heal()?;
+
+    cluster.block_forwarding()?;
     cluster.move_segment(0, holder)?;
     cluster.move_segment(cluster.movable_segment(&fixture.client, ALICE)?, owner)?;
     cluster.machine(holder).ip(&format!("link set {LINK_DEVICE} mtu 9000"))?;
     std::thread::sleep(OBSERVATION);
     http::download(&cluster.client, Job::new(server(false), MIB, 4))?;
 
-    // 12 Mbit/s meet a limit of 10.
     cluster.fabric.throttle(&owner.port(Net::Link), "10mbit", Duration::from_millis(20))?;
-    let (socket, began) = (cluster.machine(holder).within(|| UdpSocket::bind("0.0.0.0:0"))??, Instant::now());
-    for sent_ms in 0..2 * OBSERVATION.as_millis() as u64 {
-        std::thread::sleep(Duration::from_millis(sent_ms).saturating_sub(began.elapsed()));
-        socket.send_to(&[0; 1_450], (owner.link(), 9))?;
-    }
+    send_12_mbit(cluster, holder, owner, 2 * OBSERVATION)?;
     expect_none_was_faulty(cluster)
+}
+
+/// Sends 12 Mbit/s from one node to another.
+fn send_12_mbit(cluster: &Cluster, from: Edge, to: Edge, duration: Duration) -> Result {
+    let (socket, began) = (cluster.machine(from).within(|| UdpSocket::bind("0.0.0.0:0"))??, Instant::now());
+    for sent_ms in 0..duration.as_millis() as u64 {
+        std::thread::sleep(Duration::from_millis(sent_ms).saturating_sub(began.elapsed()));
+        socket.send_to(&[0; 1_450], (to.link(), 9))?;
+    }
+    Ok(())
 }
 
 /// Fails if any node has ever been found faulty.

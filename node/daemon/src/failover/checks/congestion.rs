@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use raft::state::NodeId;
 
+use super::onset::Onset;
+
 /// Rounds between samples while no probe is lost, and the rounds for which a sign of saturation counts.
-const SAMPLE_ROUNDS: u64 = 5;
+pub(super) const SAMPLE_ROUNDS: u64 = 5;
 /// Bytes per round below which the rate is no sign of saturation: 4 Mbit/s in profile `lan`.
-const RATE_MIN: u64 = 100_000;
+pub(super) const RATE_MIN: u64 = 100_000;
 /// The shares of the highest rates without loss, received and sent, from which the link counts as saturated.
 const PEAK_PERCENT: [u64; 2] = [90, 150];
 /// Each sample without loss lowers the highest rates by one part in this many.
@@ -73,12 +75,13 @@ impl Congestion {
 
 /// The same for the device between the nodes, whose probes show the direction of a loss: inbound, and outbound.
 ///
-/// Traffic that a fault does not touch can keep the rate up. So the rate counts only if it is so high that a full queue would
-/// not delay the probes.
+/// Traffic that a fault does not touch can keep the rate up. So a steady rate counts only if it is so high that a full queue
+/// would not delay the probes. Below that, a link without a queue shows by its `Onset`.
 #[derive(Debug, Default)]
 pub struct ClusterCongestion {
     directions: [Congestion; 2],
     had_loss: [bool; 2],
+    onset: Onset,
     /// The shortest round trip to each peer. It rises slowly, so that it follows a change of the network.
     empty_queue_us: BTreeMap<NodeId, u64>,
     rounds: u64,
@@ -122,7 +125,9 @@ impl ClusterCongestion {
             let one_way = |bytes: [u64; 2]| [0, 1].map(|other| if other == at { bytes[at] } else { 0 });
             self.directions[at].round(has_loss[at], had_loss[at], || read.get_or_init(&traffic).map(one_way))
         });
-        self.measure_rate(read.into_inner().flatten());
+        let read = read.into_inner().flatten();
+        self.measure_rate(read);
+        let has_risen = self.onset.round(has_loss.contains(&true), read);
         let is_queue = |us: u64| {
             let is_too_short = |rate: u64| rate.saturating_mul(us) < QUEUE_BYTES_MIN * self.round_us;
             let is_route = self.rate.is_some_and(is_too_short);
@@ -131,7 +136,8 @@ impl ClusterCongestion {
         let may_start_in_queue = self.rounds <= FIRST_ROUNDS
             && round_trips_ms.values().min().is_some_and(|ms| ms * 1_000 >= SLOW_QUEUE_US);
         let has_queue = may_start_in_queue || least_delay_us.is_some_and(is_queue);
-        has_loss.contains(&true) && has_queue || self.rate >= Some(FAST_RATE) && has_full_rate.contains(&true)
+        let is_fast_and_full = self.rate >= Some(FAST_RATE) && has_full_rate.contains(&true);
+        has_loss.contains(&true) && has_queue || has_risen || is_fast_and_full
     }
 
     fn measure_rate(&mut self, read: Option<[u64; 2]>) {

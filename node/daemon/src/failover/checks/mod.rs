@@ -10,6 +10,7 @@
 mod compare;
 mod congestion;
 mod memory;
+mod onset;
 mod probes;
 mod side;
 mod task;

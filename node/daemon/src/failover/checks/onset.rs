@@ -1,0 +1,102 @@
+//! Finds a loss that has begun with a rise of the device's rate. A fault raises no rate, so the load has caused it.
+//!
+//! That is the only sign of a policer, which drops the excess without a queue. If the load grows too slowly to show, the node
+//! is taken out once: its successor then sees the rise.
+
+use std::collections::VecDeque;
+
+use super::congestion::{RATE_MIN, SAMPLE_ROUNDS};
+
+/// The rate that counts as a rise, relative to the highest one in the last `MEMORY_ROUNDS` without loss.
+const RISE_PERCENT: u64 = 130;
+const MEMORY_ROUNDS: usize = 150;
+
+/// The rounds by which a rise may precede the report of its loss, or follow it. A later rise does not excuse a fault.
+const ONSET_ROUNDS: usize = 10;
+
+/// Bytes per round, received and sent.
+type Rates = [u64; 2];
+
+#[derive(Debug, Default)]
+pub struct Onset {
+    round: u64,
+    /// The rounds and values of the counters' readings, from the newest one that is `SAMPLE_ROUNDS` old.
+    readings: VecDeque<(u64, [u64; 2])>,
+    rates: Rates,
+    /// The rates in the rounds without loss, and how many of these rounds have followed the last loss.
+    lossless: VecDeque<Rates>,
+    lossless_rounds: usize,
+    unexplained_rounds: usize,
+}
+
+impl Onset {
+    /// Returns whether the load explains the loss. `counters` has the bytes received and sent, if they were read.
+    pub fn round(&mut self, has_loss: bool, counters: Option<[u64; 2]>) -> bool {
+        self.round += 1;
+        counters.into_iter().for_each(|counters| self.measure(counters));
+        if !has_loss {
+            if self.lossless.len() == MEMORY_ROUNDS {
+                self.lossless.pop_front();
+            }
+            self.lossless.push_back(self.rates);
+            self.lossless_rounds += 1;
+            self.unexplained_rounds = 0;
+            return false;
+        }
+        let late = std::mem::take(&mut self.lossless_rounds).min(ONSET_ROUNDS);
+        self.lossless.truncate(self.lossless.len() - late);
+        let has_risen = |at: usize| {
+            let peak = self.lossless.iter().map(|rates| rates[at]).max().unwrap_or(0);
+            self.rates[at] >= RATE_MIN.max(peak / 100 * RISE_PERCENT)
+        };
+        let is_explained = self.unexplained_rounds <= ONSET_ROUNDS && (0..2).any(has_risen);
+        self.unexplained_rounds = if is_explained { 0 } else { self.unexplained_rounds + 1 };
+        is_explained
+    }
+
+    /// Measures the rates over at least `SAMPLE_ROUNDS`, so that a burst counts the same with and without loss.
+    fn measure(&mut self, now: [u64; 2]) {
+        self.readings.push_back((self.round, now));
+        while self.readings.get(1).is_some_and(|(round, _)| self.round - round >= SAMPLE_ROUNDS) {
+            self.readings.pop_front();
+        }
+        let (round, before) = self.readings[0];
+        let rounds = (self.round - round).max(SAMPLE_ROUNDS);
+        self.rates = [0, 1].map(|at| now[at].saturating_sub(before[at]) / rounds);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loss_is_explained_only_by_a_rise_at_its_onset() {
+        const LOSS_FROM: u64 = 100;
+        type Load = fn(u64) -> u64;
+        // The rate in tenths of `RATE_MIN`, and whether the loss is explained in its last round.
+        let cases: [(&str, Load, bool); 8] = [
+            ("a burst whose loss shows late", |at| if at < 91 { 1 } else { 50 }, true),
+            ("the load of a node that was taken out", |at| if at < 98 { 30 } else { 45 }, true),
+            (
+                "a short pause of that load",
+                |at| if at < 98 || (115..123).contains(&at) { 1 } else { 50 },
+                true,
+            ),
+            ("a steady load", |_| 50, false),
+            ("steady bursts", |at| if at % 5 == 0 { 200 } else { 10 }, false),
+            ("a small load", |at| if at < 98 { 1 } else { 9 }, false),
+            ("a load after the fault", |at| if at < 115 { 1 } else { 50 }, false),
+            ("a loss that outlasts the load", |at| if (98..120).contains(&at) { 50 } else { 1 }, false),
+        ];
+        for (what, load, expected) in cases {
+            let (mut onset, mut sent) = (Onset::default(), 0);
+            let results = (0..140).map(|at| {
+                sent += load(at) * RATE_MIN / 10;
+                let has_loss = at >= LOSS_FROM;
+                onset.round(has_loss, (has_loss || at % SAMPLE_ROUNDS == 4).then_some([0, sent]))
+            });
+            assert_eq!(Vec::from_iter(results)[139], expected, "{what}");
+        }
+    }
+}
