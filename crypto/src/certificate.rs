@@ -200,9 +200,9 @@ impl Certificate {
         self.issuer_id == ca.subject_id
     }
 
-    /// Returns the distribution points that can be fetched: those with an HTTP or HTTPS URL.
+    /// Returns the first distribution points that can be fetched: those with an HTTP or HTTPS URL.
     pub fn http_crl_urls(&self) -> impl Iterator<Item = &String> {
-        self.crl_urls.iter().flatten().filter(|url| is_http(url))
+        self.crl_urls.iter().flatten().filter(|url| is_http(url)).take(trust::URLS_MAX)
     }
 
     fn is_valid_at(&self, now: i64) -> bool {

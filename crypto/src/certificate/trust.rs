@@ -365,7 +365,7 @@ impl TrustStore {
             };
             let of_issuer =
                 configured.iter().filter(|(_, cas)| cas.contains(&link.issuer)).map(|(url, _)| url);
-            let named = certificate.http_crl_urls().filter(|_| sources.follows_crl_urls).take(URLS_MAX);
+            let named = certificate.http_crl_urls().filter(|_| sources.follows_crl_urls);
             let urls: Vec<String> = of_issuer.chain(named).filter(|_| needs_base).cloned().collect();
             let is_due = statuses.is_due(&link, seconds(now));
             let responders = sources.responders(link.issuer, certificate).filter(|_| is_due);

@@ -410,7 +410,7 @@ pub(super) fn requested_credential<'a>(
     ours.find(|credential| trusted().any(|hash| credential.ca_key_hashes.contains(hash))).map(AsRef::as_ref)
 }
 
-/// Builds our CERT and AUTH payloads for `peer_id`. The whole chain is sent, whether requested or not.
+/// Builds our CERT and AUTH payloads for `peer_id`. The certificates are sent whether requested or not.
 //= IK-42
 //= IK-45
 pub(super) fn local_auth(

@@ -37,10 +37,10 @@ const RESPONDERS_FILE: &str = "ocsp/responders";
 const OCSP_WAIT_MAX: Duration = Duration::from_secs(7);
 
 /// The newest CRL for each URL, and earlier ones that it does not replace. Clones share state.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct CrlCache(Arc<Inner>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Inner {
     /// `None` disables persistence.
     dir: Option<PathBuf>,
@@ -51,18 +51,13 @@ struct Inner {
     statuses: Statuses,
     /// The CAs on the certification paths of the cluster's tunnels. `None` while the log is replayed.
     cas_in_use: Mutex<Option<BTreeSet<IssuerId>>>,
+    /// The content of `RESPONDERS_FILE`, once this process has saved it.
+    saved_urls: Mutex<Option<Vec<u8>>>,
 }
 
-impl Default for Inner {
-    fn default() -> Inner {
-        Inner {
-            dir: None,
-            entries: Mutex::default(),
-            learned: LearnedPoints::default(),
-            responders: LearnedPoints::of_responders(),
-            statuses: Statuses::default(),
-            cas_in_use: Mutex::default(),
-        }
+impl Default for CrlCache {
+    fn default() -> CrlCache {
+        CrlCache::new(None)
     }
 }
 
@@ -106,7 +101,11 @@ pub fn local_time_s() -> i64 {
 
 impl CrlCache {
     pub fn open(data_dir: &Path) -> CrlCache {
-        CrlCache(Arc::new(Inner { dir: Some(data_dir.join(FOLDER)), ..Inner::default() }))
+        CrlCache::new(Some(data_dir.join(FOLDER)))
+    }
+
+    fn new(dir: Option<PathBuf>) -> CrlCache {
+        CrlCache(Arc::new(Inner { dir, responders: LearnedPoints::of_responders(), ..Inner::default() }))
     }
 
     /// Removes the CRLs in `data_dir` after this node has left its cluster.
@@ -137,12 +136,8 @@ impl CrlCache {
         self.0.learned.add_cas_to(gateway);
         let mut all = source.certificates.clone();
         if let Some(discovery) = &gateway.crl_discovery {
-            all.extend(
-                source
-                    .certificates
-                    .iter()
-                    .flat_map(|ca| discovery.authorities.other_signers(ca, local_time_s())),
-            );
+            let other_keys = |ca| discovery.authorities.other_signers(ca, local_time_s());
+            all.extend(source.certificates.iter().flat_map(other_keys));
         }
         all
     }
@@ -183,29 +178,30 @@ impl CrlCache {
         self.0.cas_in_use.lock().as_ref().is_none_or(|cas| cas.contains(&IssuerId::of(ca)))
     }
 
-    /// Returns the learned distribution points that have a CRL, or on which a tunnel is known to depend.
-    pub fn points(&self) -> Vec<DistributionPoint> {
+    /// Returns the learned responders, and the distribution points that have a CRL or on which a tunnel is known to depend.
+    pub fn learned_urls(&self) -> CrlResponse {
         let in_use = self.0.cas_in_use.lock().clone().unwrap_or_default();
-        self.0.learned.export_if(|source| {
-            source.urls.iter().any(|url| self.get(url).is_some())
-                || source.certificates.iter().any(|ca| in_use.contains(&IssuerId::of(ca)))
-        })
+        let points = self.0.learned.export(|url, cas| {
+            self.get(url).is_some() || cas.iter().any(|ca| in_use.contains(&IssuerId::of(ca)))
+        });
+        CrlResponse { points, responders: self.0.responders.export(|_, _| true), ..CrlResponse::default() }
     }
 
-    /// Stores the learned URLs, if they have changed and the tunnels are known. `saved` keeps the content of the file
-    /// between calls.
-    pub fn save_urls(&self, gateway: &Gateway, saved: &mut Option<Vec<u8>>) {
+    /// Learns the result of `learned_urls` on another node or in an earlier process.
+    pub fn import_urls(&self, list: &CrlResponse, gateway: &Gateway) {
+        list.points.iter().for_each(|point| self.0.learned.import(point, gateway));
+        list.responders.iter().for_each(|point| self.0.responders.import(point, gateway));
+    }
+
+    /// Stores the learned URLs, if they have changed and the tunnels are known.
+    pub fn save_urls(&self) {
         let Some(dir) = self.0.dir.as_ref().filter(|_| self.0.cas_in_use.lock().is_some()) else { return };
-        let file = dir.join(RESPONDERS_FILE);
-        let saved = saved.get_or_insert_with(|| read_bounded(&file, CRL_LEN_MAX).unwrap_or_default());
-        let (points, responders) = (self.points(), self.0.responders.export_all());
-        let bytes = CrlResponse { points, responders, ..CrlResponse::default() }.encode_to_vec();
-        // Without a configuration, the stored ones have not been loaded yet.
-        if gateway.revision > 0 && bytes != *saved {
-            if let Err(error) = write(&file, &bytes) {
-                tracing::warn!(%error, "cannot save the URLs from certificates to disk");
-            }
-            *saved = bytes;
+        let (file, bytes) = (dir.join(RESPONDERS_FILE), self.learned_urls().encode_to_vec());
+        let saved = self.0.saved_urls.lock().replace(bytes.clone());
+        if bytes != saved.unwrap_or_else(|| read_bounded(&file, CRL_LEN_MAX).unwrap_or_default())
+            && let Err(error) = write(&file, &bytes)
+        {
+            tracing::warn!(%error, "cannot save the URLs from certificates to disk");
         }
     }
 
@@ -233,8 +229,7 @@ impl CrlCache {
         let stored =
             self.0.dir.as_ref().and_then(|dir| read_bounded(&dir.join(RESPONDERS_FILE), CRL_LEN_MAX).ok());
         let list = stored.and_then(|bytes| CrlResponse::decode(&bytes[..]).ok()).unwrap_or_default();
-        list.points.iter().for_each(|point| self.0.learned.import(point, gateway));
-        list.responders.iter().for_each(|point| self.0.responders.import(point, gateway));
+        self.import_urls(&list, gateway);
     }
 
     /// Loads the cached CRLs into `gateway`, so that it need not wait for a download.
@@ -311,7 +306,7 @@ impl CrlCache {
     }
 
     fn save_point(&self, url: &str, crl_file: &Path) -> std::io::Result<()> {
-        let Some(point) = self.0.learned.export(url) else { return Ok(()) };
+        let Some(point) = self.0.learned.export(|own, _| own == url).pop() else { return Ok(()) };
         write(&crl_file.with_extension(POINT_EXTENSION), &point.encode_to_vec())
     }
 

@@ -33,8 +33,7 @@ pub struct LearnedPoints {
 
 #[derive(Debug)]
 struct Point {
-    /// Has one URL.
-    source: Arc<CrlSource>,
+    issuers: Vec<Certificate>,
     /// The configured CA that vouches for the issuers.
     anchor: IssuerId,
     /// When a login at this node last needed the URL.
@@ -60,22 +59,18 @@ impl LearnedPoints {
         LearnedPoints { is_ocsp: true, ..LearnedPoints::default() }
     }
 
-    /// Requests these CRLs. Returns when each is in force or has failed, and after `WAIT_MAX` at the latest.
+    /// Requests these CRLs. Returns when each is in force or has failed.
     pub async fn fetch(&self, missing: &[MissingCrl]) {
-        let mut waits = Vec::new();
-        for missing in missing.iter().cloned() {
+        let request = |missing: MissingCrl| {
             let (settled, wait) = oneshot::channel();
             self.requests.lock().push(Request { missing, settled });
-            waits.push(wait);
-        }
-        self.requested.notify_one();
-        let all = async {
-            for wait in waits {
-                let _ = wait.await;
-            }
+            wait
         };
-        // The revocation policy decides about a CRL that is still missing.
-        let _ = tokio::time::timeout(WAIT_MAX, all).await;
+        let waits = Vec::from_iter(missing.iter().cloned().map(request));
+        self.requested.notify_one();
+        for wait in waits {
+            let _ = wait.await;
+        }
     }
 
     /// Waits for requests and takes them. Intended for a single waiter.
@@ -87,11 +82,7 @@ impl LearnedPoints {
     /// Records that `issuer`, which has a valid path to `anchor`, publishes its CRL at `url`. Returns false if a limit
     /// is reached.
     pub fn learn(&self, url: &str, issuer: &Certificate, anchor: IssuerId) -> bool {
-        let is_known = self.insert(url, issuer, anchor);
-        if let Some(point) = self.points.lock().get_mut(url) {
-            point.named_at = Some(Instant::now());
-        }
-        is_known
+        self.insert(url, issuer, anchor, Some(Instant::now()))
     }
 
     /// Returns whether a login at this node has named `url` within `LOGIN_GRACE`.
@@ -99,25 +90,19 @@ impl LearnedPoints {
         self.points.lock().get(url).is_some_and(Point::is_recent)
     }
 
-    fn insert(&self, url: &str, issuer: &Certificate, anchor: IssuerId) -> bool {
+    fn insert(&self, url: &str, issuer: &Certificate, anchor: IssuerId, named_at: Option<Instant>) -> bool {
         let mut points = self.points.lock();
-        let mut certificates = match points.get(url) {
-            Some(point) => point.source.certificates.clone(),
-            None if points.len() >= POINTS_MAX => return false,
-            None => Vec::new(),
-        };
-        if certificates.contains(issuer) {
-            return true;
-        }
-        if certificates.len() >= ISSUERS_MAX {
+        if points.len() >= POINTS_MAX && !points.contains_key(url) {
             return false;
         }
-        certificates.push(issuer.clone());
-        let authority = name_text(&issuer.subject).unwrap_or_default();
-        let source = Arc::new(CrlSource { authority, certificates, urls: vec![url.to_owned()] });
-        let named_at = points.get(url).and_then(|point| point.named_at);
-        points.insert(url.to_owned(), Point { source, anchor, named_at });
-        true
+        let new = || Point { issuers: Vec::new(), anchor, named_at };
+        let point = points.entry(url.to_owned()).or_insert_with(new);
+        point.named_at = point.named_at.max(named_at);
+        if !point.issuers.contains(issuer) && point.issuers.len() < ISSUERS_MAX {
+            point.issuers.push(issuer.clone());
+            point.anchor = anchor;
+        }
+        point.issuers.contains(issuer)
     }
 
     /// Like `learn`, for the result of `export` on another node or in an earlier process. Ignores a point whose CA is
@@ -130,54 +115,42 @@ impl LearnedPoints {
             return;
         };
         for issuer in &issuers {
-            self.insert(&point.url, issuer, anchor);
+            self.insert(&point.url, issuer, anchor, None);
         }
     }
 
-    pub fn export(&self, url: &str) -> Option<DistributionPoint> {
-        self.points.lock().get(url).map(|point| DistributionPoint {
-            url: url.to_owned(),
-            issuers: point.source.certificates.iter().map(|it| it.as_der().to_vec()).collect(),
+    /// Returns the points whose URL and issuers `is_wanted` accepts.
+    pub fn export(&self, is_wanted: impl Fn(&str, &[Certificate]) -> bool) -> Vec<DistributionPoint> {
+        let export = |(url, point): (&String, &Point)| DistributionPoint {
+            url: url.clone(),
+            issuers: point.issuers.iter().map(|it| it.as_der().to_vec()).collect(),
             anchor: point.anchor.0.to_vec(),
-        })
-    }
-
-    pub fn export_all(&self) -> Vec<DistributionPoint> {
-        self.export_if(|_| true)
-    }
-
-    pub fn export_if(&self, is_wanted: impl Fn(&CrlSource) -> bool) -> Vec<DistributionPoint> {
-        let urls: Vec<String> = self
-            .points
-            .lock()
-            .iter()
-            .filter(|(_, it)| is_wanted(&it.source))
-            .map(|(url, _)| url.clone())
-            .collect();
-        urls.iter().filter_map(|url| self.export(url)).collect()
+        };
+        self.points.lock().iter().filter(|(url, point)| is_wanted(url, &point.issuers)).map(export).collect()
     }
 
     /// Returns the learned sources that apply under `gateway`, without the URLs that it configures itself.
     pub fn sources(&self, gateway: &Gateway) -> Vec<Arc<CrlSource>> {
         let is_configured = |url: &String| gateway.crl_sources.iter().any(|source| source.urls.contains(url));
-        let points = self.points.lock();
-        let applying = points.iter().filter(|(url, point)| {
-            self.anchor_in(gateway, point.anchor, &point.source.certificates).is_some() && !is_configured(url)
-        });
-        applying.map(|(_, point)| point.source.clone()).collect()
+        let source = |(url, Point { issuers, anchor, .. }): (&String, &Point)| {
+            self.anchor_in(gateway, *anchor, issuers).filter(|_| !is_configured(url))?;
+            let authority = name_text(&issuers.last()?.subject).unwrap_or_default();
+            Some(Arc::new(CrlSource { authority, certificates: issuers.clone(), urls: vec![url.clone()] }))
+        };
+        self.points.lock().iter().filter_map(source).collect()
     }
 
     /// Makes the CAs of all points known to `gateway`, for the paths of CRL signers.
     pub fn add_cas_to(&self, gateway: &Gateway) {
-        self.points.lock().values().for_each(|point| gateway.revocations.add_cas(&point.source.certificates));
+        self.points.lock().values().for_each(|point| gateway.revocations.add_cas(&point.issuers));
     }
 
-    /// Forgets the points whose CA is not in `gateway`, and those that `keep` rejects unless a login needs them.
-    pub fn retain(&self, gateway: &Gateway, keep: impl Fn(&CrlSource) -> bool) {
-        self.points.lock().retain(|_, point| {
-            let anchor = self.anchor_in(gateway, point.anchor, &point.source.certificates);
+    /// Forgets the points whose CA is not in `gateway`, and those that `keep` rejects for all issuers unless a login needs them.
+    pub fn retain(&self, gateway: &Gateway, keep: impl Fn(&String, &Certificate) -> bool) {
+        self.points.lock().retain(|url, point| {
+            let anchor = self.anchor_in(gateway, point.anchor, &point.issuers);
             point.anchor = anchor.unwrap_or(point.anchor);
-            anchor.is_some() && (point.is_recent() || keep(&point.source))
+            anchor.is_some() && (point.is_recent() || point.issuers.iter().any(|ca| keep(url, ca)))
         });
     }
 

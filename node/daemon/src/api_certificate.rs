@@ -16,6 +16,7 @@ use node_config::crl_cache::local_time_s;
 use node_config::expiry::Expiry;
 use node_control::ControlResult;
 use node_observe::{HealthCode, Observe};
+use node_pki::record::format_time;
 use raft::state::State;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::Mutex;
@@ -23,8 +24,6 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::version::TLS13;
-
-use crate::revocation::health::format_time;
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 const FILE_LEN_MAX: u64 = 1 << 20;
@@ -55,11 +54,10 @@ impl ApiCertificates {
     /// Reads the files. If they are unusable, it raises a health code and keeps the previous certificate.
     pub async fn reload(&self, files: &[PathBuf; 2], observe: &Observe) {
         match read_config(files).await {
-            Ok((config, invalidity)) => {
+            Ok((config, expiry)) => {
                 *self.loaded.lock().await = Some(config);
-                observe.check(HealthCode::ApiCertificate, invalidity.is_some(), || {
-                    invalidity.unwrap_or_default()
-                });
+                let text = expiry.map(describe_expiry);
+                observe.check(HealthCode::ApiCertificate, text.is_some(), || text.unwrap_or_default());
             }
             Err(error) => observe.raise(HealthCode::ApiCertificate, describe(error)),
         }
@@ -112,9 +110,14 @@ pub fn files(node: &NodeConfig) -> Option<&[PathBuf; 2]> {
 pub fn problem(node: &NodeConfig) -> Option<String> {
     let files = files(node)?;
     let runtime = tokio::runtime::Builder::new_current_thread().build().ok()?;
-    runtime
-        .block_on(read_config(files))
-        .map_or_else(|error| Some(describe(error)), |(_, invalidity)| invalidity)
+    match runtime.block_on(read_config(files)) {
+        Ok((_, expiry)) => expiry.filter(|it| !it.is_valid).map(describe_expiry),
+        Err(error) => Some(describe(error)),
+    }
+}
+
+fn describe_expiry(expiry: Expiry) -> String {
+    format!("api_cert: {}", expiry.text)
 }
 
 fn describe(UserError { what, why, .. }: UserError) -> String {
@@ -125,16 +128,16 @@ pub fn no_state() -> UserError {
     UserError::failed("this node has not received the cluster state yet")
 }
 
-/// Also describes a certificate that has expired or is not valid yet. It is still served, because a client may pin it.
-async fn read_config([chain, key]: &[PathBuf; 2]) -> ControlResult<(Arc<ServerConfig>, Option<String>)> {
+/// Also returns a certificate that is not valid or expires soon. It is still served, because a client may pin it.
+async fn read_config([chain, key]: &[PathBuf; 2]) -> ControlResult<(Arc<ServerConfig>, Option<Expiry>)> {
     let certificates = read(chain).await?.certificates;
     let now_s = local_time_s();
     let expiries = without_replaced(&certificates, &[], now_s).map(|it| Expiry::of(it, now_s, format_time));
-    let invalidity = expiries.flatten().find(|it| !it.is_valid).map(|it| format!("api_cert: {}", it.text));
+    let expiry = expiries.flatten().min_by_key(|it| it.is_valid);
     let chain = without_replaced(&certificates, &[], now_s).map(|it| it.as_der().to_vec().into()).collect();
     let der = read(key).await?.key.and_then(|pem| PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok());
     let der = der.ok_or_else(|| UserError::usage(format!("{} contains no key", key.display())))?;
-    Ok((server_config(chain, der)?, invalidity))
+    Ok((server_config(chain, der)?, expiry))
 }
 
 pub async fn read(path: &std::path::Path) -> ControlResult<Contents> {
@@ -171,18 +174,20 @@ mod tests {
     use crate::ca::{Ca, Key};
 
     #[tokio::test]
-    async fn expired_certificate_is_served_and_reported() {
+    async fn expiring_certificate_is_served_and_reported() {
         let dir = tempfile::tempdir().unwrap();
         let files = ["api.pem", "api.key"].map(|name| dir.path().join(name));
-        for (year, is_reported) in [(2021, true), (2121, false)] {
+        let epoch = rcgen::date_time_ymd(1970, 1, 1);
+        for (days, expected) in [(-1, Some("expired on")), (3, Some("expires on")), (30, None)] {
             let issued = Ca::root("corp").issue_with("api", &["api.example.org"], Key::P256, |params| {
                 params.not_before = rcgen::date_time_ymd(2020, 1, 1);
-                params.not_after = rcgen::date_time_ymd(year, 1, 1);
+                params.not_after = epoch + Duration::from_secs((local_time_s() + days * 86_400) as u64);
             });
             std::fs::write(&files[0], issued.certificate).unwrap();
             std::fs::write(&files[1], issued.key).unwrap();
-            let (_, invalidity) = read_config(&files).await.unwrap();
-            assert_eq!(invalidity.is_some_and(|text| text.contains("expired on")), is_reported, "{year}");
+            let text = read_config(&files).await.unwrap().1.map(describe_expiry);
+            assert_eq!(text.is_some(), expected.is_some(), "{days}");
+            assert!(text.zip(expected).is_none_or(|(text, verb)| text.contains(verb)), "{days}");
         }
     }
 }

@@ -73,6 +73,7 @@ fn kind(record: &IssuedCertificate) -> CertificateKind {
 }
 
 /// Formats Unix seconds as RFC 3339.
-pub fn format_time(seconds: u64) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.min(TIME_MAX_S))).to_string()
+pub fn format_time(seconds: impl TryInto<u64>) -> String {
+    let seconds = seconds.try_into().unwrap_or(0).min(TIME_MAX_S);
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string()
 }

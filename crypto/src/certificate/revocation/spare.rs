@@ -4,7 +4,6 @@
 
 use super::{IssuerId, Revocations};
 use crate::certificate::Certificate;
-use crate::certificate::trust::URLS_MAX;
 
 /// The most records between two calls of `take_spare_points`.
 const RECORDS_MAX: usize = 64;
@@ -30,12 +29,9 @@ impl Revocations {
         issuer: &Certificate,
         anchor: IssuerId,
     ) {
-        let urls = Vec::from_iter(certificate.http_crl_urls().take(URLS_MAX).cloned());
-        if urls.is_empty() {
-            return;
-        }
+        let urls = Vec::from_iter(certificate.http_crl_urls().cloned());
         let all = &mut self.0.write().spare_points;
-        if all.len() < RECORDS_MAX {
+        if !urls.is_empty() && all.len() < RECORDS_MAX {
             let key = (IssuerId::of(issuer), urls.clone());
             all.entry(key).or_insert_with(|| SparePoints { urls, issuer: issuer.clone(), anchor });
         }

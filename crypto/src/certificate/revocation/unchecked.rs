@@ -29,10 +29,7 @@ impl Revocations {
             now.saturating_sub(it.accepted_at) < MEMORY_S
                 && self.failed_sources(it.issuer, &it.certificate, now).is_some()
         });
-        for record in &ended {
-            let mut known = self.0.write();
-            known.unchecked.retain(|it| !Arc::ptr_eq(it, record));
-        }
+        self.0.write().unchecked.retain(|it| !ended.iter().any(|record| Arc::ptr_eq(it, record)));
         current
     }
 

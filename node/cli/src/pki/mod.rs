@@ -183,7 +183,7 @@ fn init(dir: &Path, name: Option<String>, days: u32, context: &Context) -> Resul
         certificate: path(CERTIFICATE),
         key: path(KEY),
         crl: path(CRL),
-        expires_at: record::format_time(u64::try_from(ca.valid.1).unwrap_or(0)),
+        expires_at: record::format_time(ca.valid.1),
     };
     let flag =
         if dir == Path::new(DEFAULT_DIR) { String::new() } else { format!(" --dir {}", dir.display()) };

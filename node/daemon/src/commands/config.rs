@@ -29,6 +29,7 @@ use node_control::config::{ConfigSource, ConfigStore, Enforced, blocking, revisi
 use node_control::radius_restrictions::Support;
 use node_control::{ControlResult, Handle, call};
 use node_observe::Event;
+use node_pki::record::format_time;
 use raft::state::{Configuration, Configure, Effect, NodeId, Refusal, State};
 use raft::{Cluster, ProposeError};
 
@@ -41,7 +42,6 @@ use crate::cluster::stats;
 use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::commands::name_of;
 use crate::daemon::Daemon;
-use crate::revocation::health::format_time;
 
 /// Time allowed for live nodes to enforce a committed revision.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::fetch::{self, Fetched, LIMITS, Validators};
 use super::sources::{BACKOFF_MAX, Failure, PAUSE, Requests, Source};
-use super::{Shared, health, ldap, share};
+use super::{Shared, ldap, share};
 
 /// A CRL is downloaded again after its validity period divided by `REFRESH_DIVISOR`, clamped to these bounds.
 const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
@@ -73,13 +73,13 @@ pub(super) fn settle(shared: &Shared, waiting: &mut Vec<Request>) {
     });
 }
 
-/// Copies the newer CRLs and the learned URLs of one other node. `turn` counts the calls.
+/// Copies the newer CRLs and the learned URLs of each other node in turn. `turn` counts the calls.
 pub(super) async fn copy(shared: &Shared, turn: usize) {
     let (others, gateway) = ((shared.view)().others, shared.gateway.load().clone());
     if others.is_empty() || gateway.crl_sources.is_empty() && gateway.crl_discovery.is_none() {
         return;
     }
-    let (node, from) = others[sync_source(turn, others.len())].clone();
+    let (node, from) = others[turn % others.len()].clone();
     let (rpc, cache) = (shared.rpc.clone(), shared.cache().clone());
     let sync =
         async move { share::sync_from(&rpc, node, &cache, &gateway).await.map_err(|it| it.to_string()) };
@@ -99,19 +99,18 @@ pub(super) fn record(shared: &Shared, url: &str, result: Outcome, now: Instant) 
     let Some(row) = sources.crl(url) else { return };
     let since = row.requests.started_at.take().unwrap_or(now);
     row.requests.finished_at = Some(now);
+    shared.observe.metrics().revocations_fetched(match result {
+        Ok((StoreOutcome::New, _)) => "new",
+        Ok((StoreOutcome::Same, _)) => "same",
+        Err(_) => "failed",
+    });
     match result {
-        Ok((outcome, version)) => {
-            shared.observe.metrics().revocations_fetched(if outcome == StoreOutcome::New {
-                "new"
-            } else {
-                "same"
-            });
+        Ok((_, version)) => {
             row.requests.version = version;
             row.requests.on_answer(now);
             shared.cache().confirm(url, now);
         }
         Err(why) => {
-            shared.observe.metrics().revocations_fetched("failed");
             let longest =
                 row.cached.as_ref().map_or(BACKOFF_MAX, |it| longest_pause(&it.list, shared.now_s()));
             row.requests.on_failure(Failure::new(since, why.clone(), None), longest, now);
@@ -137,7 +136,7 @@ pub(super) fn activate(shared: &Shared, url: &str, from: &str) {
     for (_, row) in sources.crls_mut().filter(|(url, _)| bases.contains(url)) {
         row.requests.is_demanded = true;
     }
-    let (entries, until) = (list.len() as u64, health::format_time(list.next_update));
+    let (entries, until) = (list.len() as u64, node_pki::record::format_time(list.next_update));
     shared.observe.emit(Event::Revocations { authority, entries, until, from: from.to_owned() });
 }
 
@@ -185,15 +184,6 @@ fn outdated_bases(shared: &Shared, issuer: IssuerId) -> Vec<String> {
     outdated.map(|(url, _)| url).collect()
 }
 
-/// Returns the index of the node to query: usually the first, which fetches, and every third time one of the others,
-/// which may have fetched instead.
-pub(super) fn sync_source(turn: usize, others: usize) -> usize {
-    match others - 1 {
-        rest if rest > 0 && turn % 3 == 2 => 1 + (turn / 3) % rest,
-        _ => 0,
-    }
-}
-
 /// Returns the longest pause after a fetch at `fetched_s`, whether it has succeeded or failed.
 ///
 /// A CA may publish only minutes before `nextUpdate`, or late, and peers may be refused from then on. The pause is
@@ -230,12 +220,8 @@ pub(super) async fn download(
         let address = HttpUrl::parse(&url).map_err(|(why, _)| why)?;
         fetch::fetch(&address, &known, LIMITS).await.map_err(|error| error.to_string())?
     };
-    match fetched {
-        Fetched::NotModified => Ok((StoreOutcome::Same, known)),
-        Fetched::File { octets, version } => {
-            let take = move || cache.store(&url, &octets, &signers);
-            let outcome = raft::blocking::run_on_thread(take).await.map_err(|error| error.to_string())?;
-            outcome.map(|outcome| (outcome, version)).map_err(|why| why.to_string())
-        }
-    }
+    let Fetched::File { octets, version } = fetched else { return Ok((StoreOutcome::Same, known)) };
+    let store = move || cache.store(&url, &octets, &signers);
+    let outcome = raft::blocking::run_on_thread(store).await.map_err(|error| error.to_string())?;
+    outcome.map(|outcome| (outcome, version)).map_err(|why| why.to_string())
 }

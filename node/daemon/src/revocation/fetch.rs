@@ -12,6 +12,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Body as _, Incoming};
 use hyper::client::conn::http1;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+use hyper::http::request::Builder;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use node_config::crl_cache::CRL_LEN_MAX;
@@ -63,6 +64,9 @@ pub enum Fetched {
     },
 }
 
+/// The body of a response with the status 200, and its version.
+type Response = Result<(Vec<u8>, Validators), FetchError>;
+
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
     #[error("{0}")]
@@ -84,22 +88,17 @@ pub enum FetchError {
 /// Downloads the file, unless it still matches the `known` validators.
 //= RV-7
 pub async fn fetch(address: &HttpUrl, known: &Validators, limits: Limits) -> Result<Fetched, FetchError> {
-    let fetched = tokio::time::timeout(limits.time, send_request(address, known, None, limits.octets)).await;
-    fetched.unwrap_or(Err(FetchError::TimedOut(limits.time)))
+    let request = known.0.iter().fold(Request::builder(), |it, (name, value)| it.header(name, value));
+    match send(address, request, Vec::new(), limits).await {
+        Err(FetchError::Status(StatusCode::NOT_MODIFIED)) if !known.0.is_empty() => Ok(Fetched::NotModified),
+        result => result.map(|(octets, version)| Fetched::File { octets, version }),
+    }
 }
 
-/// A content type and the content.
-type Content = (&'static str, Vec<u8>);
-
-/// Posts `content` and returns the body of the response.
-pub async fn post(address: &HttpUrl, content: Content, limits: Limits) -> Result<Vec<u8>, FetchError> {
-    let none = Validators::default();
-    let fetched =
-        tokio::time::timeout(limits.time, send_request(address, &none, Some(content), limits.octets)).await;
-    match fetched.unwrap_or(Err(FetchError::TimedOut(limits.time)))? {
-        Fetched::File { octets, .. } => Ok(octets),
-        Fetched::NotModified => Err(FetchError::Status(StatusCode::NOT_MODIFIED)),
-    }
+/// Posts an OCSP request and returns the body of the response.
+pub async fn post(address: &HttpUrl, der: Vec<u8>, limits: Limits) -> Result<Vec<u8>, FetchError> {
+    let request = Request::builder().method("POST").header(header::CONTENT_TYPE, "application/ocsp-request");
+    send(address, request, der, limits).await.map(|(octets, _)| octets)
 }
 
 /// Connects to the first address of `host` that answers.
@@ -123,53 +122,38 @@ async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     futures_util::future::select_ok(attempts).await.map(|(stream, _)| stream)
 }
 
-async fn send_request(
-    address: &HttpUrl,
-    known: &Validators,
-    content: Option<Content>,
-    len_max: usize,
-) -> Result<Fetched, FetchError> {
-    let stream = connect(&address.host, address.port).await?;
-    if !address.is_https {
-        return exchange(stream, address, known, content, len_max).await;
-    }
-    let name = ServerName::try_from(address.host.clone()).map_err(io::Error::other)?;
-    let connector = TlsConnector::from(crypto::tls::unauthenticated_client().map_err(io::Error::other)?);
-    let stream = connector.connect(name, stream).await.map_err(FetchError::Tls)?;
-    exchange(stream, address, known, content, len_max).await
+/// Completes `request` for `address`, and sends it on a new connection.
+async fn send(address: &HttpUrl, request: Builder, body: Vec<u8>, limits: Limits) -> Response {
+    let request = request.uri(&address.path).header(header::HOST, &address.authority);
+    let request = request.header(header::USER_AGENT, "pontoon").header(header::CONNECTION, "close");
+    let request = request.body(Full::from(body)).map_err(io::Error::other)?;
+    let work = async {
+        let stream = connect(&address.host, address.port).await?;
+        if !address.is_https {
+            return exchange(stream, request, false, limits.octets).await;
+        }
+        let name = ServerName::try_from(address.host.clone()).map_err(io::Error::other)?;
+        let config = crypto::tls::unauthenticated_client().map_err(io::Error::other)?;
+        let stream = TlsConnector::from(config).connect(name, stream).await.map_err(FetchError::Tls)?;
+        exchange(stream, request, true, limits.octets).await
+    };
+    tokio::time::timeout(limits.time, work).await.unwrap_or(Err(FetchError::TimedOut(limits.time)))
 }
 
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    address: &HttpUrl,
-    known: &Validators,
-    content: Option<Content>,
+    request: Request<Full<Bytes>>,
+    is_tls: bool,
     len_max: usize,
-) -> Result<Fetched, FetchError> {
+) -> Response {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     // Dropping the set aborts the connection task on return.
     let mut background = JoinSet::new();
     background.spawn_boxed(connection);
-    let mut request = Request::get(&address.path).header(header::HOST, &address.authority);
-    for (name, value) in [(header::USER_AGENT, "pontoon"), (header::CONNECTION, "close")] {
-        request = request.header(name, value);
-    }
-    for (name, value) in &known.0 {
-        request = request.header(name, value);
-    }
-    let request = match content {
-        Some((kind, body)) => {
-            request.method("POST").header(header::CONTENT_TYPE, kind).body(Full::new(Bytes::from(body)))
-        }
-        None => request.body(Full::default()),
-    };
-    let request = request.map_err(io::Error::other)?;
     let response = sender.send_request(request).await?;
     let status = response.status();
-    if status == StatusCode::NOT_MODIFIED && *known != Validators::default() {
-        return Ok(Fetched::NotModified);
-    }
-    if let Some(location) = response.headers().get(header::LOCATION).filter(|_| status.is_redirection()) {
+    let is_redirect = status.is_redirection() && status != StatusCode::NOT_MODIFIED;
+    if let Some(location) = response.headers().get(header::LOCATION).filter(|_| is_redirect) {
         let location = String::from_utf8_lossy(location.as_bytes());
         return Err(FetchError::Redirect(location.chars().take(TEXT_LEN_MAX).collect()));
     }
@@ -177,11 +161,9 @@ async fn exchange(
         return Err(FetchError::Status(status));
     }
     let version = Validators::of(response.headers());
-    let has_framing = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING]
-        .iter()
-        .any(|name| response.headers().contains_key(name));
-    let octets = read_body(response.into_body(), address.is_https && !has_framing, len_max).await?;
-    Ok(Fetched::File { octets, version })
+    let has = |name| response.headers().contains_key(name);
+    let ends_with_tls = is_tls && !has(header::CONTENT_LENGTH) && !has(header::TRANSFER_ENCODING);
+    Ok((read_body(response.into_body(), ends_with_tls, len_max).await?, version))
 }
 
 /// `ends_with_tls` says that only the end of a TLS connection delimits the body.

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use crypto::certificate::{
     Certificate, Coverage, IssuerId, PathRules, RevocationList, RevocationPolicy, Unchecked, name_text,
@@ -13,8 +13,12 @@ use ipsec::policy::Gateway;
 use node_config::crl_cache::{CachedCrl, CrlCache};
 use node_config::path_rules::{refused_by_cas, tolerated_peers};
 use node_config::url::TEXT_LEN_MAX;
-use node_observe::{HealthCode, Observe};
+use node_observe::HealthCode::{
+    self, OcspUnavailable, RevocationsEnding, RevocationsMissing, RevocationsPostdated,
+};
+use node_pki::record::format_time;
 
+use super::Shared;
 use super::crl::refresh_interval;
 use super::sources::{Key, Source, Sources};
 
@@ -26,13 +30,7 @@ pub(super) const OUTAGE_MIN: Duration = Duration::from_secs(300);
 const EXPIRY_WARNING_DIVISOR: i64 = 20;
 
 /// The messages of each health code. Several CAs may share one.
-#[derive(Default)]
-struct Findings {
-    missing: BTreeSet<String>,
-    ending: BTreeSet<String>,
-    postdated: BTreeSet<String>,
-    unavailable: BTreeSet<String>,
-}
+type Findings = BTreeMap<HealthCode, BTreeSet<String>>;
 
 /// A CA with its CRL sources.
 struct Authority<'a> {
@@ -41,20 +39,18 @@ struct Authority<'a> {
     /// Whether its authority has `crl`.
     has_crl_key: bool,
     urls: Vec<(&'a String, &'a Source)>,
+    gateway: &'a Gateway,
 }
 
 /// Updates the health codes.
-pub(super) fn check(observe: &Observe, sources: &Sources, gateway: &Gateway, cache: &CrlCache, now_s: i64) {
-    let mut found = Findings::default();
-    for authority in needed_cas(sources, gateway).values() {
-        authority.examine(sources, gateway, cache, now_s, &mut found);
+pub(super) fn check(shared: &Shared, gateway: &Gateway, now_s: i64) {
+    let (observe, sources) = (&shared.observe, shared.sources.lock());
+    let mut found = Findings::new();
+    for authority in needed_cas(&sources, gateway).values() {
+        authority.examine(&sources, shared.cache(), now_s, &mut found);
     }
-    for (code, messages) in [
-        (HealthCode::OcspUnavailable, found.unavailable),
-        (HealthCode::RevocationsMissing, found.missing),
-        (HealthCode::RevocationsEnding, found.ending),
-        (HealthCode::RevocationsPostdated, found.postdated),
-    ] {
+    for code in [OcspUnavailable, RevocationsMissing, RevocationsEnding, RevocationsPostdated] {
+        let messages = found.remove(&code).unwrap_or_default();
         observe.check(code, !messages.is_empty(), || Vec::from_iter(messages).join("; "));
     }
     let unchecked: Vec<String> = gateway.revocations.unchecked(now_s).iter().map(|it| describe(it)).collect();
@@ -75,7 +71,7 @@ fn needed_cas<'a>(sources: &'a Sources, gateway: &'a Gateway) -> BTreeMap<Issuer
     let mut all = BTreeMap::new();
     for (source, has_crl_key) in configured.chain(needed.map(|row| (&row.of, false))) {
         for ca in &source.certificates {
-            let new = || Authority { name: &source.authority, ca, has_crl_key, urls: Vec::new() };
+            let new = || Authority { name: &source.authority, ca, has_crl_key, urls: Vec::new(), gateway };
             all.entry(IssuerId::of(ca)).or_insert_with(new);
         }
     }
@@ -99,22 +95,16 @@ fn has_failed(row: &Source) -> bool {
 }
 
 impl Authority<'_> {
-    fn examine(
-        &self,
-        sources: &Sources,
-        gateway: &Gateway,
-        cache: &CrlCache,
-        now_s: i64,
-        found: &mut Findings,
-    ) {
-        let name = self.name;
+    fn examine(&self, sources: &Sources, cache: &CrlCache, now_s: i64, found: &mut Findings) {
+        let Authority { name, gateway, .. } = *self;
+        let mut report = |code: HealthCode, text: String| _ = found.entry(code).or_default().insert(text);
         let urls = Vec::from_iter(self.urls.iter().map(|(url, _)| (*url).clone()));
         // Without the CRLs of a key whose URLs another key has taken over.
         let signers = gateway.revocations.signers_at(&urls, self.ca);
         let lists = Vec::from_iter(signers.iter().flat_map(|signer| gateway.revocations.lists_of(*signer)));
         for list in lists.iter().filter(|list| list.is_postdated(now_s)) {
             let date = format_time(list.this_update);
-            found.postdated.insert(format!("a CRL of {name} is dated {date}, which is in the future"));
+            report(RevocationsPostdated, format!("a CRL of {name} is dated {date}, which is in the future"));
         }
 
         let responders = Vec::from_iter(sources.responders(IssuerId::of(self.ca)));
@@ -140,7 +130,7 @@ impl Authority<'_> {
             if lists.iter().any(succeeds) {
                 continue;
             }
-            let problem = self.delta_problem(gateway, list, now_s);
+            let problem = self.delta_problem(list, now_s);
             missing.extend(problem.map(|problem| format!("the delta CRL of {name} {problem}")));
             let end = format_time(list.next_update);
             if list.is_expired(now_s) {
@@ -148,21 +138,20 @@ impl Authority<'_> {
             } else if (list.next_update - now_s) * EXPIRY_WARNING_DIVISOR
                 < list.next_update - list.this_update
             {
-                found
-                    .ending
-                    .insert(format!("the CRL of {name} expires on {end}, and no newer one is available"));
+                let text = format!("the CRL of {name} expires on {end}, and no newer one is available");
+                report(RevocationsEnding, text);
             }
         }
-        if missing.is_empty() && !has_responder && self.refuses_without_crl(gateway) {
+        if missing.is_empty() && !has_responder && self.refuses_without_crl() {
             let subject = name_text(&self.ca.subject).unwrap_or_default();
             missing.push(format!(
                 "`crl` of {name} has no CRL of {subject:?}, so `revocation` refuses its certificates"
             ));
         }
         if lists.is_empty() || !missing.is_empty() {
-            found.missing.extend(missing.into_iter().chain(failures.clone()));
+            missing.into_iter().chain(failures.clone()).for_each(|text| report(RevocationsMissing, text));
         }
-        found.unavailable.extend(failures);
+        failures.into_iter().for_each(|text| report(OcspUnavailable, text));
     }
 
     /// Returns a message for each failed URL that neither a working one nor a file replaces. `lists` are the CRLs in
@@ -193,7 +182,8 @@ impl Authority<'_> {
     }
 
     /// Returns whether `crl` supplies nothing for this CA, and a connection refuses its certificates for that.
-    fn refuses_without_crl(&self, gateway: &Gateway) -> bool {
+    fn refuses_without_crl(&self) -> bool {
+        let gateway = self.gateway;
         let cas = gateway.crl_sources.iter().flat_map(|source| &source.certificates);
         let mut keys = cas.filter(|it| it.subject == self.ca.subject);
         let mut stores = gateway.connections.iter().filter_map(|it| it.remote_auth.trust_store());
@@ -206,8 +196,8 @@ impl Authority<'_> {
     }
 
     /// Returns why no delta CRL completes `base`, if one should.
-    fn delta_problem(&self, gateway: &Gateway, base: &RevocationList, now_s: i64) -> Option<String> {
-        let lists = gateway.revocations.lists_of(base.issuer());
+    fn delta_problem(&self, base: &RevocationList, now_s: i64) -> Option<String> {
+        let lists = self.gateway.revocations.lists_of(base.issuer());
         let is_pending = |url: &String| self.urls.iter().any(|(own, row)| *own == url && !has_failed(row));
         match (base.coverage(&lists, now_s), base.newest_delta(&lists, now_s)) {
             (Coverage::NoBase | Coverage::Complete, _) => None,
@@ -241,10 +231,4 @@ fn describe(Unchecked { certificate, sources, .. }: &Unchecked) -> String {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
     }
-}
-
-/// Formats a Unix time, such as `2026-12-31T23:59:59Z`.
-pub fn format_time(seconds: i64) -> String {
-    let time = UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-    humantime::format_rfc3339_seconds(time).to_string()
 }

@@ -49,9 +49,6 @@ use crate::segment::mailboxes::Mailboxes;
 /// Interval for checking whether work is due.
 const TICK: Duration = Duration::from_secs(1);
 
-/// The most distribution points that are learned from one certificate.
-const URLS_MAX: usize = 4;
-
 /// What the updater needs to know of the cluster.
 #[derive(Clone, Debug, Default)]
 struct View {
@@ -186,17 +183,11 @@ impl Updater {
             }
             crl::settle(&shared, &mut self.waiting);
             crl::start_due(&shared, rank, &mut self.tasks);
-            if is_tick && refresh.is_empty() {
-                refresh.spawn_boxed(ocsp::refresh(shared.clone()));
-            }
             if is_tick {
-                health::check(
-                    &shared.observe,
-                    &shared.sources.lock(),
-                    &self.gateway,
-                    shared.cache(),
-                    shared.now_s(),
-                );
+                if refresh.is_empty() {
+                    refresh.spawn_boxed(ocsp::refresh(shared.clone()));
+                }
+                health::check(&shared, &self.gateway, shared.now_s());
             }
         }
     }
@@ -241,7 +232,7 @@ impl Updater {
         let coverage = revocations.coverage(IssuerId::of(issuer), certificate, self.shared.now_s());
         // A CRL in `crl` replaces the URLs that the nodes cannot reach.
         let needs_base = rules.follows_crl_urls && (coverage < Coverage::NoDelta || !missing.urls.is_empty());
-        let bases = certificate.http_crl_urls().take(URLS_MAX).filter(|_| needs_base);
+        let bases = certificate.http_crl_urls().filter(|_| needs_base);
         let deltas = certificate.delta_urls.iter().flatten().filter(|url| missing.delta_urls.contains(url));
         for url in bases.chain(deltas) {
             self.learn_url(cache.learned(), url, issuer, missing.anchor);
@@ -292,19 +283,15 @@ impl Updater {
 /// URL looks unused until its CRL has been copied too.
 async fn exchange_and_store(shared: Shared) {
     let mut ticker = aligned_ticker(TICK);
-    let mut saved = None;
     for turn in 0.. {
         ticker.tick().await;
         crl::copy(&shared, turn).await;
         let (cache, gateway) = (shared.cache().clone(), shared.gateway.load().clone());
+        // Without a configuration, the stored URLs have not been loaded yet.
         if gateway.revision > 0 {
             shared.sources.lock().forget_unused(&gateway, &cache, shared.now_s());
+            let _ = raft::blocking::run_blocking(move || cache.save_urls()).await;
         }
-        let save = move || {
-            cache.save_urls(&gateway, &mut saved);
-            saved
-        };
-        saved = raft::blocking::run_blocking(save).await.unwrap_or_default();
     }
 }
 

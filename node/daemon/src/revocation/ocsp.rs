@@ -64,7 +64,7 @@ pub(super) async fn refresh(shared: Shared) {
         if matches!(key, Key::Responder(..)) && row.requests.next <= now {
             row.requests.failure.take_if(|failure| failure.is_unknown);
             let link = row.requests.failure.as_ref().and_then(|failure| failure.question.clone());
-            retries.extend(link.map(|link| (key.url().clone(), row.of.certificates[0].clone(), link)));
+            retries.extend(link.map(|link| (key.url().clone(), row.ca().clone(), link)));
         }
     }
     let retry = |(url, ca, link): (String, Certificate, PathLink)| async move {
@@ -77,12 +77,7 @@ pub(super) async fn refresh(shared: Shared) {
     let served = shared.sources.lock().served_cas();
     let wanted = shared.cache().statuses().take_wanted(served);
     let refresh = |link: PathLink| async move {
-        let ca = shared
-            .sources
-            .lock()
-            .responders(link.issuer)
-            .next()
-            .map(|(_, row)| row.of.certificates[0].clone());
+        let ca = shared.sources.lock().responders(link.issuer).next().map(|(_, row)| row.ca().clone());
         if let Some(ca) = ca {
             record(shared, &link, ask(shared, &[], &ca, &link).await);
         }
@@ -229,10 +224,7 @@ async fn ask_other_nodes(shared: &Shared, link: &PathLink) -> Option<OcspStatus>
 
 /// Registers the handler that serves this node's statuses.
 pub(super) fn register_handler(rpc: &Rpc, cache: CrlCache) {
-    rpc.register(method::OCSP, move |_, request: StatusRequest| {
-        let response = respond(&cache, request);
-        async move { response }
-    });
+    rpc.register(method::OCSP, move |_, request: StatusRequest| std::future::ready(respond(&cache, request)));
 }
 
 fn respond(cache: &CrlCache, StatusRequest { issuer, serial }: StatusRequest) -> StatusResponse {

@@ -23,7 +23,7 @@ pub(super) async fn query(
     OsRng.fill(&mut nonce);
     let mut request = OcspRequest { issuer, serial, nonce: Some(nonce) };
     loop {
-        let response = fetch::post(address, ("application/ocsp-request", request.to_der()), LIMITS).await;
+        let response = fetch::post(address, request.to_der(), LIMITS).await;
         let result = response.map(|der| request.verify(&der, revocations, now_s));
         // No status is defined for an unwanted nonce, so any refusal may mean it.
         let is_refused = matches!(result, Ok(Err(OcspError::Refused(_))) | Err(FetchError::Status(_)));

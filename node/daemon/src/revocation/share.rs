@@ -28,10 +28,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Registers the handler that serves this node's CRLs.
 pub fn register_handler(rpc: &Rpc, cache: CrlCache) {
-    rpc.register(method::CRL, move |_, request: CrlRequest| {
-        let response = respond(&cache, &request);
-        async move { response }
-    });
+    rpc.register(method::CRL, move |_, request: CrlRequest| std::future::ready(respond(&cache, &request)));
 }
 
 fn respond(cache: &CrlCache, request: &CrlRequest) -> CrlResponse {
@@ -45,13 +42,7 @@ fn respond(cache: &CrlCache, request: &CrlRequest) -> CrlResponse {
             });
             chosen.map(|(url, cached)| describe(url, cached)).collect()
         };
-        return CrlResponse {
-            crls: listed(false),
-            early_crls: listed(true),
-            piece: Vec::new(),
-            points: cache.points(),
-            responders: cache.responders().export_all(),
-        };
+        return CrlResponse { crls: listed(false), early_crls: listed(true), ..cache.learned_urls() };
     }
     let wanted = all
         .iter()
@@ -97,32 +88,25 @@ pub async fn sync_from(
 ) -> Result<Vec<String>, LinkError> {
     let requested_at = Instant::now();
     let response = rpc.call(node, method::CRL, &CrlRequest::default(), RPC_TIMEOUT).await?;
-    response.points.iter().for_each(|point| cache.learned().import(point, gateway));
-    response.responders.iter().for_each(|point| cache.responders().import(point, gateway));
+    cache.import_urls(&response, gateway);
     let (sources, mut changed) = (cache.sources(gateway), Vec::new());
     let early = response.early_crls.iter().map(|info| (info, true));
     for (info, was_early) in response.crls.iter().map(|info| (info, false)).chain(early) {
         let Some(source) = sources.iter().find(|source| source.urls.contains(&info.url)) else { continue };
         if is_wanted(info, was_early, &response.crls, &cache.lists_at(&info.url)) {
-            let octets = match pull(rpc, node, info).await {
-                Ok(octets) => octets,
-                Err(error) => {
-                    tracing::debug!(%node, %error, "cannot download CRL from another node");
-                    continue;
-                }
-            };
             let (cache, url, signers) = (cache.clone(), info.url.clone(), cache.signers(source, gateway));
-            let outcome =
-                raft::blocking::run_on_thread(move || cache.store_copy(&url, &octets, &signers, was_early))
-                    .await;
-            match outcome {
-                Ok(Ok(StoreOutcome::New)) => changed.push(info.url.clone()),
-                Ok(Ok(StoreOutcome::Same)) => {}
+            let copy = async {
+                let octets = pull(rpc, node, info).await.map_err(|error| error.to_string())?;
+                let store = move || cache.store_copy(&url, &octets, &signers, was_early);
+                let outcome =
+                    raft::blocking::run_on_thread(store).await.map_err(|error| error.to_string())?;
+                outcome.map_err(|why| why.to_string())
+            };
+            match copy.await {
+                Ok(StoreOutcome::New) => changed.push(info.url.clone()),
+                Ok(StoreOutcome::Same) => {}
                 // The other node may currently have a different configuration.
-                Ok(Err(why)) => {
-                    tracing::debug!(%node, url = info.url, %why, "CRL from another node rejected")
-                }
-                Err(error) => tracing::warn!(%error, "CRL verification task failed"),
+                Err(why) => tracing::debug!(%node, url = info.url, why, "cannot copy CRL from another node"),
             }
         }
         let same = cache.get(&info.url).is_some_and(|cached| cached.hash[..] == info.hash);

@@ -145,14 +145,11 @@ impl Sources {
 
     /// Forgets the learned URLs that do not work, unless a tunnel or a recent login depends on them.
     pub fn forget_unused(&self, gateway: &Gateway, cache: &CrlCache, now_s: i64) {
-        cache.learned().retain(gateway, |source| {
-            let works = |url: &String, ca: &Certificate| cache.get(url).is_some() && ca.valid.1 >= now_s;
-            pairs(source).any(|(url, ca)| cache.is_in_use(ca) || works(url, ca))
-        });
-        cache.responders().retain(gateway, |source| {
-            let row = |url: &String, ca| self.rows.get(&Key::Responder(IssuerId::of(ca), url.clone()));
-            let works = |url, ca| row(url, ca).is_none_or(|row| row.requests.failure.is_none());
-            pairs(source).any(|(url, ca)| cache.is_in_use(ca) || works(url, ca))
+        let has_crl = |url: &String, ca: &Certificate| cache.get(url).is_some() && ca.valid.1 >= now_s;
+        cache.learned().retain(gateway, |url, ca| cache.is_in_use(ca) || has_crl(url, ca));
+        cache.responders().retain(gateway, |url, ca| {
+            let row = self.rows.get(&Key::Responder(IssuerId::of(ca), url.clone()));
+            cache.is_in_use(ca) || row.is_none_or(|row| row.requests.failure.is_none())
         });
     }
 
@@ -217,6 +214,11 @@ impl Sources {
 }
 
 impl Source {
+    /// Returns the first CA. A responder's row has no other.
+    pub fn ca(&self) -> &Certificate {
+        &self.of.certificates[0]
+    }
+
     /// Emits `revocations-failed`, at most once in `PAUSE`.
     pub fn report(&mut self, observe: &Observe, url: &str, why: String) {
         let now = Instant::now();

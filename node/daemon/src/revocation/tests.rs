@@ -9,7 +9,7 @@ use crypto::certificate::RevocationList;
 use ipsec::policy::{CrlDiscovery, CrlSource};
 use node_config::crl_cache::{CachedCrl, StoreOutcome};
 
-use super::crl::{RANK_DELAY, download, is_due, sync_source};
+use super::crl::{RANK_DELAY, download, is_due};
 use super::fetch::Validators;
 use super::sources::Requests;
 use super::*;
@@ -110,14 +110,6 @@ fn fetch_is_due_by_rank_and_crl_age() {
 
     requests.reset_at = Some(now + second);
     assert!(is_due(&requests, Some(&crl), 0, now + second, 0), "a confirmation from before an apply");
-}
-
-#[test]
-fn sync_prefers_first_node_and_rotates_through_others() {
-    let requests = |others: usize| (0..9).map(|turn| sync_source(turn, others)).collect::<Vec<_>>();
-    assert_eq!(requests(1), [0; 9]);
-    assert_eq!(requests(2), [0, 0, 1, 0, 0, 1, 0, 0, 1]);
-    assert_eq!(requests(4), [0, 0, 1, 0, 0, 2, 0, 0, 3]);
 }
 
 #[tokio::test]
@@ -312,11 +304,11 @@ async fn unanswered_point_is_stored_shared_and_kept_while_a_tunnel_depends_on_it
     let mut standby = new_updater(&rpc, &gateway, View::default());
 
     owner.learned().learn(URL, &issuer, anchor);
-    owner.learned().retain(&gateway, |_| false);
+    owner.learned().retain(&gateway, |_, _| false);
     assert_eq!(owner.sources(&gateway).len(), 1, "the login is still in progress");
     for cas in [BTreeSet::from([anchor]), BTreeSet::new()] {
         owner.set_cas_in_use(cas.clone());
-        owner.save_urls(&gateway, &mut None);
+        owner.save_urls();
         let restarted = CrlCache::open(dir.path());
         restarted.restore_points(&gateway);
         assert_eq!(restarted.sources(&gateway).len(), cas.len());
@@ -343,7 +335,7 @@ fn learned_point_stays_while_a_lower_ca_of_its_path_is_configured() {
         missing(&root, &[]).anchor,
     );
     for (ca, sources) in [(&root, 1), (&policy, 1), (&issuing, 1), (&Ca::root("issuing"), 0)] {
-        cache.learned().retain(&following(ca), |_| true);
+        cache.learned().retain(&following(ca), |_, _| true);
         assert_eq!(cache.sources(&following(ca)).len(), sources);
     }
 }

@@ -65,7 +65,7 @@ fn url_that_is_learned_after_its_crl_has_arrived_survives_a_restart() {
     cache.store(URL, &root.revoke(&[7], VALID_PERIOD), &certificates(&root)).unwrap();
     cache.learned().learn(URL, &issuer, anchor);
     cache.set_cas_in_use(BTreeSet::from([anchor]));
-    cache.save_urls(&gateway, &mut None);
+    cache.save_urls();
     let restarted = CrlCache::open(dir.path());
     restarted.restore_points(&gateway);
     assert_eq!(restarted.sources(&gateway).len(), 1);

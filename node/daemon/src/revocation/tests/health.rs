@@ -14,9 +14,8 @@ impl Updater {
     pub(super) fn health_at(&mut self, now_s: i64) -> String {
         self.shared.gateway.apply_crls();
         self.update_sources();
-        let Shared { observe, sources, .. } = &self.shared;
-        check(observe, &sources.lock(), &self.gateway, self.cache(), now_s);
-        observe.health().iter().map(|it| format!("{it:?}\n")).collect()
+        check(&self.shared, &self.gateway, now_s);
+        self.shared.observe.health().iter().map(|it| format!("{it:?}\n")).collect()
     }
 
     pub(super) fn health(&mut self) -> String {

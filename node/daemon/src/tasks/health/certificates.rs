@@ -6,8 +6,7 @@ use crypto::certificate::Certificate;
 use ipsec::policy::Gateway;
 use node_config::expiry::Expiry;
 use node_observe::{HealthCode, Observe};
-
-use crate::revocation::health::format_time;
+use node_pki::record::format_time;
 
 /// Checks the gateway's own certificate chains and the CAs that connections trust.
 pub(super) fn check(observe: &Observe, gateway: &Gateway, now_s: i64) {
