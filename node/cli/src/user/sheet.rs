@@ -11,7 +11,7 @@ use csv::StringRecord;
 use ipsec::limits::USER_GROUPS_MAX;
 use node_api::Expiry;
 use node_control::wire::{HexSecret, ImportedUser};
-use raft_state::limits::USERS_PER_COMMAND_MAX;
+use raft_state::limits::{USERS_COMMAND_LEN_MAX, USERS_PER_COMMAND_MAX};
 
 use super::header::{self, Column, EXPECTED, Header};
 use super::{group_name, name_warning, password, user_name};
@@ -65,6 +65,11 @@ impl Sheet {
                 }
                 Err(error) => sheet.errors.push(format!("line {line}, {error}")),
             }
+        }
+        let groups = sheet.users.iter().flat_map(|user| user.settings.groups.iter().flatten());
+        let names = sheet.users.iter().map(|user| &user.name).chain(groups);
+        if names.map(String::len).sum::<usize>() > USERS_COMMAND_LEN_MAX {
+            return Err(format!("its names and groups exceed {USERS_COMMAND_LEN_MAX} bytes; split it"));
         }
         Ok(sheet)
     }
@@ -264,6 +269,14 @@ mod tests {
             Vec::from_iter(sheet.users.iter().map(|it| it.groups_split_at_spaces)),
             [true, false, true]
         );
+    }
+
+    #[test]
+    fn oversized_sheet_is_refused_before_it_is_sent() {
+        let groups = Vec::from_iter((0..8).map(|at| format!("{at:g>30}"))).join(" ");
+        let rows = String::from_iter((0..9_000).map(|at| format!("user{at},{groups}\n")));
+        let error = Sheet::read(format!("name,groups\n{rows}").as_bytes(), &[]).unwrap_err();
+        assert!(error.ends_with("bytes; split it"), "{error}");
     }
 
     #[test]
