@@ -53,6 +53,7 @@ mod sas;
 mod segments;
 mod sessions;
 mod setup;
+mod signals;
 mod status;
 #[cfg(test)]
 mod tests;

@@ -9,18 +9,16 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use crypto::rng::{OsRng, Rng};
-use futures_util::future::select_all;
 use node_api::capture::{Capture, CapturePoll, CaptureSummary, Captured};
 use node_api::error::{Exit, UserError};
 use node_api::output::{Rows, agreeing, counted, or_dash, shell_quoted};
 use node_api::table;
 use node_config::units::duration;
 use node_control::call;
-use tokio::runtime::{Builder, Runtime};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::recording::Recording;
 use super::Context;
+use crate::signals::StopSignals;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -43,12 +41,6 @@ pub struct CaptureArgs {
     pub duration: Option<Duration>,
 }
 
-/// The signals that end a capture in good order.
-struct StopSignals {
-    signals: Vec<Signal>,
-    runtime: Runtime,
-}
-
 pub fn execute(args: &CaptureArgs, context: &Context) -> Result<Exit, UserError> {
     if args.write.as_os_str() == "-" {
         return Err(UserError::usage("a capture cannot be written to stdout").hint("--write FILE"));
@@ -56,8 +48,7 @@ pub fn execute(args: &CaptureArgs, context: &Context) -> Result<Exit, UserError>
     if args.peer.parse::<std::net::IpAddr>().is_err() {
         context.suggest_peers(&args.peer);
     }
-    let mut signals =
-        StopSignals::catch().map_err(|error| UserError::failed("cannot handle signals").why(error))?;
+    let mut signals = StopSignals::catch()?;
     let capture = Capture { id: OsRng.u64(), peer: args.peer.clone(), keys: args.keys };
     let poll = |recording: &Recording, stop: bool| {
         let poll = CapturePoll { capture: capture.clone(), stop, received: recording.received.clone() };
@@ -117,24 +108,6 @@ fn require_a_node(captured: Captured) -> Result<Captured, UserError> {
     let reasons: Vec<String> =
         captured.unanswered.iter().map(|it| format!("{}: {}", it.node, it.why)).collect();
     Err(UserError::failed("no gateway can capture").why(reasons.join("; ")).hint("pontoon status"))
-}
-
-impl StopSignals {
-    fn catch() -> std::io::Result<StopSignals> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
-        let signals =
-            runtime.block_on(async { kinds.into_iter().map(signal).collect::<std::io::Result<Vec<_>>>() })?;
-        Ok(StopSignals { signals, runtime })
-    }
-
-    /// Returns true if a signal has arrived, or arrives within `limit`.
-    fn wait(&mut self, limit: Duration) -> bool {
-        let any = select_all(self.signals.iter_mut().map(|signal| Box::pin(signal.recv())));
-        // The runtime notices a signal only while it waits.
-        let limit = limit.max(Duration::from_millis(1));
-        self.runtime.block_on(async { tokio::time::timeout(limit, any).await.is_ok() })
-    }
 }
 
 fn rows(summary: &CaptureSummary) -> Rows {

@@ -2,14 +2,17 @@
 //! that no other revision was applied in the meantime.
 
 use std::fs::Permissions;
-use std::io::{BufRead, IsTerminal as _};
+use std::io::{BufRead, IsTerminal as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
 
 use node_api::error::{Exit, UserError, describe_io_error};
 use node_api::{ConfigApplied, rows};
 use node_config::read_bounded;
+use node_config::source::GatewaySource;
 use node_control::call;
 use node_control::config::revision_conflict;
 use node_pki::files::write_error;
@@ -22,6 +25,17 @@ use crate::Context;
 use crate::config::{CHANGE_TIMEOUT, base_error, diff_call, diff_text, load, print_applied};
 use crate::pki::handover;
 use crate::setup::questions::Questions;
+use crate::signals::StopSignals;
+
+/// The status that a shell reports after Ctrl-C.
+const INTERRUPTED: i32 = 130;
+
+/// A revision, and the directory and main file to which it was written.
+struct Export {
+    source: GatewaySource,
+    dir: PathBuf,
+    file: PathBuf,
+}
 
 /// The output if nothing is applied, with the field names of `ConfigApplied`.
 #[derive(Serialize)]
@@ -33,13 +47,19 @@ struct Unchanged {
 pub fn edit(comment: Option<String>, context: &Context) -> Result<Exit, UserError> {
     let Revision { revision, source, .. } = fetch(context, CHANGE_TIMEOUT)?;
     let source = source.relocated().unwrap_or(source);
+    let mut signals = StopSignals::catch()?;
     let mut dir = private_directory()?;
     let (file, _) = directory::write(&source, dir.path())?;
-    let has = |path: &Path, content: &[u8]| read_bounded(path, content.len()).is_ok_and(|it| it == content);
+    let export = Arc::new(Export { source, dir: dir.path().to_owned(), file: file.clone() });
+    let watched = export.clone();
+    std::thread::spawn(move || {
+        if signals.wait(Duration::MAX) {
+            watched.exit_interrupted();
+        }
+    });
 
     let opened = run_editor(&file);
-    let is_edited = !has(&file, source.toml.as_bytes())
-        || source.named_files().any(|(name, content)| !has(&dir.path().join(name), content.as_bytes()));
+    let is_edited = export.is_edited();
     match opened.and_then(|()| if is_edited { apply(&file, revision, comment, context) } else { Ok(None) }) {
         Ok(Some(applied)) => print_applied(&applied, context),
         Ok(None) => context.finish(
@@ -49,10 +69,34 @@ pub fn edit(comment: Option<String>, context: &Context) -> Result<Exit, UserErro
         ),
         Err(error) if is_edited => {
             dir.disable_cleanup(true);
-            let (file, dir) = (file.display(), dir.path().display());
-            Err(error.hint(format!("find your edit in {file}\nthen delete its secrets:  rm -r {dir}")))
+            Err(export.kept(error))
         }
         Err(error) => Err(error),
+    }
+}
+
+impl Export {
+    fn is_edited(&self) -> bool {
+        let has = |path: &Path, bytes: &[u8]| read_bounded(path, bytes.len()).is_ok_and(|it| it == bytes);
+        !has(&self.file, self.source.toml.as_bytes())
+            || self.source.named_files().any(|(name, content)| !has(&self.dir.join(name), content.as_bytes()))
+    }
+
+    /// Adds to `error` where the edit stays.
+    fn kept(&self, error: UserError) -> UserError {
+        let (file, dir) = (self.file.display(), self.dir.display());
+        error.hint(format!("find your edit in {file}\nthen delete its secrets:  rm -r {dir}"))
+    }
+
+    /// Ends the process. Deletes the secrets, unless the directory has an edit.
+    fn exit_interrupted(&self) -> ! {
+        if self.is_edited() && self.dir.exists() {
+            // After a hang-up there is no terminal to report to.
+            let _ = writeln!(std::io::stderr(), "\n{}", self.kept(UserError::failed("interrupted")));
+        } else {
+            let _ = std::fs::remove_dir_all(&self.dir);
+        }
+        std::process::exit(INTERRUPTED)
     }
 }
 

@@ -36,6 +36,9 @@ fn two_administrators(env: &TestEnv) -> Result {
     ensure!(nightly["changed"] == false && nightly["revision"] == 1, "an unchanged file gives {nightly}");
     expect("EDITOR=true pontoon config edit", 0, &["nothing was applied"])?;
     expect("EDITOR=false pontoon config edit", FAILED, &["the editor failed"])?;
+    let interrupt = r#"echo "$1" >edited; kill -TERM $PPID; while kill -0 $PPID 2>&-; do sleep 0.1; done; :"#;
+    expect(&format!("EDITOR='{interrupt}' pontoon config edit"), 130, &[])?;
+    expect(r#"grep pontoon-edit- edited && ! test -e "$(cat edited)""#, 0, &[])?;
     expect("EDITOR='sed -i s/60s/50s/' pontoon config edit", 0, &["\"60s\" -> \"50s\"", "revision 2 is"])?;
     expect("pontoon config apply plain.toml --base 1", DANGEROUS, &["is 2, not 1"])?;
     expect("pontoon config apply plain.toml --if-revision 1", FAILED, &["is 2, not 1"])?;
