@@ -16,7 +16,7 @@ scenarios! {
     "partial::tcp" => |env| taken_out(env, Resource::TcpPort, Inbound, Role::Holder, "TCP port 7400 is blocked from"),
     /// the leader's large frames are lost
     "partial::large_frames" => |env| taken_out(env, Resource::Large, Outbound, Role::LeaderAndHolder, "large frames"),
-    /// the leader's links lose 30 % of the frames
+    /// the leader's links lose 30 % of the frames, twice
     "partial::loss" => |env| taken_out(env, Resource::Loss, Both, Role::Leader, "many frames"),
     /// datagrams from the leader and holder no longer reach one owner: the third node leads, and all keep their segments
     "partial::one_link" => one_link,
@@ -57,7 +57,20 @@ fn taken_out(env: &TestEnv, resource: Resource, direction: Direction, role: Role
         healthy.cli_ok(&["terminate", "--connection", "clients"])?;
     }
     partial.repair()?;
-    expect_recovery(&partial.fixture.cluster)
+    expect_recovery(&partial.fixture.cluster)?;
+    if resource == Resource::Loss {
+        // A relapse holds the node down for 30 s.
+        partial.inject()?;
+        partial.fixture.cluster.node(victim).wait_health("taken-out", Some(cause), TIMEOUT)?;
+        partial.repair()?;
+        eventually(TIMEOUT, || {
+            let text = partial.fixture.cluster.node(victim).health_text("flapping").unwrap_or_default();
+            let left_s: Option<u64> = text.split(' ').find_map(|word| word.parse().ok());
+            ensure!(left_s > Some(12), "{text:?}");
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 fn one_link(env: &TestEnv) -> Result {

@@ -81,7 +81,7 @@ impl Congestion {
 pub struct ClusterCongestion {
     directions: [Congestion; 2],
     had_loss: [bool; 2],
-    onset: Onset,
+    onsets: [Onset; 2],
     /// The shortest round trip to each peer. It rises slowly, so that it follows a change of the network.
     empty_queue_us: BTreeMap<NodeId, u64>,
     rounds: u64,
@@ -127,7 +127,7 @@ impl ClusterCongestion {
         });
         let read = read.into_inner().flatten();
         self.measure_rate(read);
-        let has_risen = self.onset.round(has_loss.contains(&true), read);
+        let has_risen = [0, 1].map(|at| self.onsets[at].round(has_loss[at], read.map(|bytes| bytes[at])));
         let is_queue = |us: u64| {
             let is_too_short = |rate: u64| rate.saturating_mul(us) < QUEUE_BYTES_MIN * self.round_us;
             let is_route = self.rate.is_some_and(is_too_short);
@@ -137,7 +137,7 @@ impl ClusterCongestion {
             && round_trips_ms.values().min().is_some_and(|ms| ms * 1_000 >= SLOW_QUEUE_US);
         let has_queue = may_start_in_queue || least_delay_us.is_some_and(is_queue);
         let is_fast_and_full = self.rate >= Some(FAST_RATE) && has_full_rate.contains(&true);
-        has_loss.contains(&true) && has_queue || has_risen || is_fast_and_full
+        has_loss.contains(&true) && has_queue || has_risen.contains(&true) || is_fast_and_full
     }
 
     fn measure_rate(&mut self, read: Option<[u64; 2]>) {

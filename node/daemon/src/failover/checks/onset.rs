@@ -1,4 +1,4 @@
-//! Finds a loss that has begun with a rise of the device's rate. A fault raises no rate, so the load has caused it.
+//! Finds a loss that has begun with a rise of the device's rate in its direction. A fault raises no rate, so the load has caused it.
 //!
 //! That is the only sign of a policer, which drops the excess without a queue. If the load grows too slowly to show, the node
 //! is taken out once: its successor then sees the rise.
@@ -14,55 +14,53 @@ const MEMORY_ROUNDS: usize = 150;
 /// The rounds by which a rise may precede the report of its loss, or follow it. A later rise does not excuse a fault.
 const ONSET_ROUNDS: usize = 10;
 
-/// Bytes per round, received and sent.
-type Rates = [u64; 2];
-
 #[derive(Debug, Default)]
 pub struct Onset {
     round: u64,
-    /// The rounds and values of the counters' readings, from the newest one that is `SAMPLE_ROUNDS` old.
-    readings: VecDeque<(u64, [u64; 2])>,
-    rates: Rates,
+    /// The rounds and values of the counter's readings, from the newest one that is `SAMPLE_ROUNDS` old.
+    readings: VecDeque<(u64, u64)>,
+    /// In bytes per round.
+    rate: u64,
     /// The rates in the rounds without loss, and how many of these rounds have followed the last loss.
-    lossless: VecDeque<Rates>,
+    lossless: VecDeque<u64>,
     lossless_rounds: usize,
     unexplained_rounds: usize,
 }
 
 impl Onset {
-    /// Returns whether the load explains the loss. `counters` has the bytes received and sent, if they were read.
-    pub fn round(&mut self, has_loss: bool, counters: Option<[u64; 2]>) -> bool {
+    /// Returns whether the load explains the loss. `bytes` is the device's counter, if it was read.
+    pub fn round(&mut self, has_loss: bool, bytes: Option<u64>) -> bool {
         self.round += 1;
-        counters.into_iter().for_each(|counters| self.measure(counters));
+        if let Some(bytes) = bytes {
+            self.measure(bytes);
+        }
         if !has_loss {
             if self.lossless.len() == MEMORY_ROUNDS {
                 self.lossless.pop_front();
             }
-            self.lossless.push_back(self.rates);
+            self.lossless.push_back(self.rate);
             self.lossless_rounds += 1;
             self.unexplained_rounds = 0;
             return false;
         }
         let late = std::mem::take(&mut self.lossless_rounds).min(ONSET_ROUNDS);
         self.lossless.truncate(self.lossless.len() - late);
-        let has_risen = |at: usize| {
-            let peak = self.lossless.iter().map(|rates| rates[at]).max().unwrap_or(0);
-            self.rates[at] >= RATE_MIN.max(peak / 100 * RISE_PERCENT)
-        };
-        let is_explained = self.unexplained_rounds <= ONSET_ROUNDS && (0..2).any(has_risen);
+        let peak = self.lossless.iter().max().unwrap_or(&0);
+        let has_risen = self.rate >= RATE_MIN.max(peak / 100 * RISE_PERCENT);
+        let is_explained = self.unexplained_rounds <= ONSET_ROUNDS && has_risen;
         self.unexplained_rounds = if is_explained { 0 } else { self.unexplained_rounds + 1 };
         is_explained
     }
 
-    /// Measures the rates over at least `SAMPLE_ROUNDS`, so that a burst counts the same with and without loss.
-    fn measure(&mut self, now: [u64; 2]) {
+    /// Measures the rate over at least `SAMPLE_ROUNDS`, so that a burst counts the same with and without loss.
+    fn measure(&mut self, now: u64) {
         self.readings.push_back((self.round, now));
         while self.readings.get(1).is_some_and(|(round, _)| self.round - round >= SAMPLE_ROUNDS) {
             self.readings.pop_front();
         }
         let (round, before) = self.readings[0];
         let rounds = (self.round - round).max(SAMPLE_ROUNDS);
-        self.rates = [0, 1].map(|at| now[at].saturating_sub(before[at]) / rounds);
+        self.rate = now.saturating_sub(before) / rounds;
     }
 }
 
@@ -94,7 +92,7 @@ mod tests {
             let results = (0..140).map(|at| {
                 sent += load(at) * RATE_MIN / 10;
                 let has_loss = at >= LOSS_FROM;
-                onset.round(has_loss, (has_loss || at % SAMPLE_ROUNDS == 4).then_some([0, sent]))
+                onset.round(has_loss, (has_loss || at % SAMPLE_ROUNDS == 4).then_some(sent))
             });
             assert_eq!(Vec::from_iter(results)[139], expected, "{what}");
         }
