@@ -191,7 +191,9 @@ fn check_sources_and_simulate(run: &Run, options: Options) {
         run.step("simulated witness", || simulate("--witness"));
         run.step("simulated operators", || simulate("--operators --twice 0 --seeds 6"));
         run.step("simulated single faults", || simulate("--single-fault --twice 0 --seeds 43"));
-        run.step("simulated lasting faults", || simulate("--liveness --storm 4 --twice 0 --seeds 12"));
+        // In the first of these seeds, a restarted leader has a majority only with a voter that has rebooted.
+        let lasting = "--liveness --storm 4 --twice 0 --from 12039 --seeds 12";
+        run.step("simulated lasting faults", || simulate(lasting));
         run.step("simulated hosts", || simulate("--rented"));
         run.step("simulation", || simulate("--storm 6 --twice 1 --seeds 50 --planted --mutants"));
     }

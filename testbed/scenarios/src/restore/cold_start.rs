@@ -1,12 +1,10 @@
-//! The cluster recovers after all nodes were down, although segments move during the rekeys or a voter does not return.
+//! Many tunnels recover from a power cut of all nodes, although their segments change owners in the middle of the rekeys.
 
 use crate::prelude::*;
 
 scenarios! {
     /// after three nodes reboot, a drain and a crash overtake the responses to the rekeys: no loss
     "restore::reboot_handovers" => handovers,
-    /// the leader of four voters restarts, and has a majority only with one that has rebooted
-    "restore::leader_needs_rebooted_voter" => leader_needs_rebooted_voter,
 }
 
 const TUNNELS: usize = 200;
@@ -39,17 +37,4 @@ fn handovers(env: &TestEnv) -> Result {
     let lost = population.run(|clients| clients.census(TIMEOUT))?.lost;
     ensure!(lost == 0, "{lost} of {TUNNELS} tunnels carry no traffic");
     Ok(())
-}
-
-fn leader_needs_rebooted_voter(env: &TestEnv) -> Result {
-    let mut fixture = ClusterFixture::connected(env, ClusterSpec { nodes: 4, ..ClusterSpec::relaxed() })?;
-    let cluster = &mut fixture.cluster;
-    cluster.wait_rebalanced()?;
-    let leader = cluster.leader()?;
-    let followers = cluster.others(leader);
-    cluster.kill_all()?;
-    cluster.reboot(followers[0])?;
-    // The leader first, so that it keeps its term and appends nothing before the follower has a lease.
-    [leader, followers[0], followers[1]].into_iter().try_for_each(|edge| cluster.restart(edge))?;
-    eventually(TIMEOUT, || fixture.ping())
 }
