@@ -1,7 +1,7 @@
 //! Finds a loss that has begun with a rise of the device's rate in its direction. A fault raises no rate, so the load has caused it.
 //!
 //! That is the only sign of a policer, which drops the excess without a queue. If the load grows too slowly to show, the node
-//! is taken out once: its successor then sees the rise.
+//! is taken out once: its successor then sees the rise, and remembers the rate that has filled the link.
 
 use std::collections::VecDeque;
 
@@ -10,6 +10,9 @@ use super::congestion::{RATE_MIN, SAMPLE_ROUNDS};
 /// The rate that counts as a rise, relative to the highest one in the last `MEMORY_ROUNDS` without loss.
 const RISE_PERCENT: u64 = 130;
 const MEMORY_ROUNDS: usize = 150;
+
+/// The share of the rate of the last saturation from which a loss needs no rise.
+const FULL_PERCENT: u64 = 80;
 
 /// The rounds by which a rise may precede the report of its loss, or follow it. A later rise does not excuse a fault.
 const ONSET_ROUNDS: usize = 10;
@@ -25,6 +28,9 @@ pub struct Onset {
     lossless: VecDeque<u64>,
     lossless_rounds: usize,
     unexplained_rounds: usize,
+    /// The highest rate in the last loss that the load has explained, and in the present one.
+    full_rate: Option<u64>,
+    explained_rate: Option<u64>,
 }
 
 impl Onset {
@@ -41,13 +47,18 @@ impl Onset {
             self.lossless.push_back(self.rate);
             self.lossless_rounds += 1;
             self.unexplained_rounds = 0;
+            self.full_rate = self.explained_rate.take().or(self.full_rate);
             return false;
         }
         let late = std::mem::take(&mut self.lossless_rounds).min(ONSET_ROUNDS);
         self.lossless.truncate(self.lossless.len() - late);
-        let peak = self.lossless.iter().max().unwrap_or(&0);
-        let has_risen = self.rate >= RATE_MIN.max(peak / 100 * RISE_PERCENT);
-        let is_explained = self.unexplained_rounds <= ONSET_ROUNDS && has_risen;
+        let peak = self.lossless.iter().copied().max().unwrap_or(0);
+        let risen = |rate: u64| rate / 100 * RISE_PERCENT;
+        // A link that has carried much more since then was not full.
+        let full = self.full_rate.filter(|full| peak < risen(*full)).map(|full| full / 100 * FULL_PERCENT);
+        let is_full = self.rate >= risen(peak).min(full.unwrap_or(u64::MAX)).max(RATE_MIN);
+        let is_explained = is_full && self.unexplained_rounds <= ONSET_ROUNDS;
+        self.explained_rate = self.explained_rate.max(is_explained.then_some(self.rate));
         self.unexplained_rounds = if is_explained { 0 } else { self.unexplained_rounds + 1 };
         is_explained
     }
@@ -95,6 +106,22 @@ mod tests {
                 onset.round(has_loss, (has_loss || at % SAMPLE_ROUNDS == 4).then_some(sent))
             });
             assert_eq!(Vec::from_iter(results)[139], expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn rate_that_has_filled_the_link_explains_a_later_loss() {
+        for (later_rate, expected) in [(9, true), (5, false), (20, false)] {
+            let (mut onset, mut sent) = (Onset::default(), 0);
+            let mut run = |rate: u64, has_loss| {
+                let round = |_| {
+                    sent += rate * RATE_MIN;
+                    onset.round(has_loss, Some(sent))
+                };
+                Vec::from_iter((0..50).map(round))[49]
+            };
+            assert_eq!([run(1, false), run(10, true), run(later_rate, false)], [false, true, false]);
+            assert_eq!(run(later_rate, true), expected, "{later_rate}");
         }
     }
 }

@@ -17,13 +17,17 @@ use raft::state::{Draining, Member, Members, NodeId};
 use super::Symptoms;
 use crate::proto::NodeReport;
 
-/// The symptoms that count against a follower, and those that count against a voter of the majority. If the links of no
-/// majority are flawless, the nodes are compared by their severe symptoms, so that a poor network does not hide a stalled disk.
+/// The symptoms that count against a follower, and those that count against a voter of the majority. A fault counts only beside
+/// a majority that is clearly better, and so a poor network hides neither much more loss nor a stalled disk.
 ///
 /// The last standard blames no node, and only finds a leader that can commit. A voter sends no probes until its start is
 /// committed, so the majority that this needs may not show otherwise.
-const STANDARDS: [(Symptoms, Symptoms); 3] = [
-    (Symptoms::FAULTS, Symptoms::ALL),
+const STANDARDS: [(Symptoms, Symptoms); 4] = [
+    (Symptoms::FAULTS, Symptoms::union(&[Symptoms::FAULTS, Symptoms::SOME_LOSS])),
+    (
+        Symptoms::union(&[Symptoms::SEVERE, Symptoms::LOSS]),
+        Symptoms::union(&[Symptoms::FAULTS, Symptoms::MORE_LOSS]),
+    ),
     (Symptoms::SEVERE, Symptoms::SEVERE),
     (Symptoms::NONE, Symptoms::NO_LOG),
 ];

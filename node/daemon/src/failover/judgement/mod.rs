@@ -206,7 +206,16 @@ impl Judge {
         judgement.awaits_takeover =
             self.blames.iter().any(|(node, blame)| blame.rounds < 2 * PROOF_ROUNDS && serves(node));
 
-        self.blame(seen, leader, comparison.as_ref(), &mut judgement);
+        // A comparison that disregards loss does not show that a proven loss has ended.
+        let is_undecided = |node: NodeId, blame: &Blame| {
+            let loss = evidence.of(blame.observer, node).only(Symptoms::DEGRADED);
+            let is_disregarded = comparison.as_ref().is_some_and(|it| !loss.any(it.standard));
+            blame.finding.proven_at.is_some() && loss != Symptoms::NONE && is_disregarded
+        };
+        let undecided = self.blames.iter().filter(|(node, blame)| is_undecided(**node, blame));
+        let undecided: BTreeSet<NodeId> = undecided.map(|(node, _)| *node).collect();
+
+        self.blame(seen, leader, (comparison.as_ref(), &undecided), &mut judgement);
         judgement.next_leader = self.choose_leader(leader, comparison.as_ref());
         self.describe_links(&mut judgement);
         let may_serve = !members.is_witness(self.me) && voters.iter().any(|set| set.contains(&self.me));
@@ -268,7 +277,7 @@ impl Judge {
         &mut self,
         seen: Observations<'_>,
         leader: Option<NodeId>,
-        comparison: Option<&Comparison>,
+        (comparison, undecided): (Option<&Comparison>, &BTreeSet<NodeId>),
         judgement: &mut Judgement,
     ) {
         let accused = comparison.into_iter().flat_map(|it| it.accused.keys());
@@ -278,7 +287,7 @@ impl Judge {
             let found = comparison.and_then(|it| Some((it.best, *it.accused.get(&node)?)));
             // The takeover from a peer that is down does not wait for this. A fault from before outlasts its restart.
             let is_down = seen.down.contains(&node) && found.is_some_and(|(_, it)| it.any(Symptoms::DOWN));
-            if !is_down {
+            if !is_down && (found.is_some() || !undecided.contains(&node)) {
                 // TCP's backoff can double an outage that the lease covers.
                 let growth_ms = self.peers.get(&node).map_or(seen.growth_ms, Peer::growth_ms);
                 blame.finding.update(

@@ -8,12 +8,13 @@ use crate::failover::probe::Probe;
 use crate::proto::NodeReport;
 
 /// The symptoms that a node measures itself. Those of the other direction are in the peer's report.
-const MEASURED: [Symptoms; 5] = [
+const MEASURED: [Symptoms; 6] = [
     Symptoms::TCP_OUT,
     Symptoms::LARGE_TCP_OUT,
     Symptoms::LARGE_UDP_IN,
     Symptoms::LOSS_IN,
     Symptoms::SOME_LOSS_IN,
+    Symptoms::MORE_LOSS_IN,
 ];
 
 /// The rounds without a fault that prove a link with some loss. `Link` remembers half as many, so one lucky sample does not.

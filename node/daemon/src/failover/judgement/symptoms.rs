@@ -36,8 +36,11 @@ impl Symptoms {
     /// The link loses a little, or is too new to tell. This is no fault, but it does not prove that another link is worse.
     pub const SOME_LOSS_IN: Symptoms = Symptoms(1 << 18);
     pub const SOME_LOSS_OUT: Symptoms = Symptoms(1 << 19);
+    /// The same, if it loses more than a third of what makes it lossy.
+    pub const MORE_LOSS_IN: Symptoms = Symptoms(1 << 20);
+    pub const MORE_LOSS_OUT: Symptoms = Symptoms(1 << 21);
 
-    const INBOUND: u32 = 0x5_5500;
+    const INBOUND: u32 = 0x15_5500;
 
     /// What a node reports of itself.
     pub const OWN: Symptoms = Self::union(&[Self::DISK, Self::ENTRIES, Self::PROPOSALS, Self::APPLY]);
@@ -49,14 +52,15 @@ impl Symptoms {
     pub const BROKEN: Symptoms = Self::union(&[Self::UDP, Self::TCP]);
     /// The peer adds nothing to a commit.
     pub const NO_LOG: Symptoms = Self::union(&[Self::OWN, Self::TCP]);
+    pub const LOSS: Symptoms = Self::union(&[Self::LOSS_IN, Self::LOSS_OUT]);
     /// The link loses relayed packets.
-    pub const DEGRADED: Symptoms = Self::union(&[Self::LARGE_UDP, Self::LOSS_IN, Self::LOSS_OUT]);
+    pub const DEGRADED: Symptoms = Self::union(&[Self::LARGE_UDP, Self::LOSS]);
     pub const LINK: Symptoms = Self::union(&[Self::BROKEN, Self::DEGRADED]);
     /// The peer is of no use as a voter.
     pub const SEVERE: Symptoms = Self::union(&[Self::OWN, Self::DOWN, Self::BROKEN]);
     pub const FAULTS: Symptoms = Self::union(&[Self::SEVERE, Self::DEGRADED]);
     pub const SOME_LOSS: Symptoms = Self::union(&[Self::SOME_LOSS_IN, Self::SOME_LOSS_OUT]);
-    pub const ALL: Symptoms = Self::union(&[Self::FAULTS, Self::SOME_LOSS]);
+    pub const MORE_LOSS: Symptoms = Self::union(&[Self::MORE_LOSS_IN, Self::MORE_LOSS_OUT]);
     /// Packets that the observer relays to the peer may be lost.
     pub const RELAY: Symptoms = Self::union(&[Self::UDP_OUT, Self::LARGE_UDP_OUT, Self::LOSS_OUT]);
 
@@ -66,7 +70,7 @@ impl Symptoms {
         self.any(Self::UDP | if is_holder { Self::DEGRADED } else { Self::LARGE_UDP })
     }
 
-    const fn union(all: &[Symptoms]) -> Symptoms {
+    pub(super) const fn union(all: &[Symptoms]) -> Symptoms {
         match all {
             [] => Symptoms::NONE,
             [first, rest @ ..] => Symptoms(first.0 | Symptoms::union(rest).0),

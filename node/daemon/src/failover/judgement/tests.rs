@@ -71,7 +71,7 @@ impl Judges {
         let has = |defect| defects.contains(&defect);
         for (from, to) in ALL.into_iter().flat_map(|from| ALL.map(|to| (from, to))) {
             let is_lost = |one_in: u64| has(Loss(from, to, one_in)) && self.round.is_multiple_of(one_in);
-            if from == to || has(Udp(from, to)) || is_lost(3) || is_lost(20) {
+            if from == to || has(Udp(from, to)) || [3, 20, 31].into_iter().any(is_lost) {
                 continue;
             }
             let claim = ProbeClaim {
@@ -164,6 +164,20 @@ fn only_the_node_that_explains_all_failures_is_faulty() {
             );
         }
     }
+}
+
+#[test]
+fn lossy_node_is_found_beside_slight_loss_and_stays_faulty_beside_more() {
+    let mut judges = Judges::new(false);
+    let mut faulty = |background, own: &[Defect]| {
+        let defects = [&[Loss(A, B, background), Loss(B, A, background)], own].concat();
+        Vec::from_iter(judges.run(3 * ROUNDS, &defects).remove(&A).unwrap().faulty.into_keys())
+    };
+    let lossy = [Loss(C, A, 3), Loss(C, B, 3)];
+    assert_eq!(faulty(20, &lossy), [], "no majority is clearly better");
+    assert_eq!(faulty(31, &lossy), [C]);
+    assert_eq!(faulty(20, &lossy), [C]);
+    assert_eq!(faulty(20, &[]), []);
 }
 
 #[test]

@@ -80,6 +80,5 @@ fn describe_growth(member: &Member, lease: &LeaseStats) -> Option<String> {
 
 fn describe_wait(member: &Member, lease: &LeaseStats) -> Option<String> {
     let left_s = lease.flapping_ms.div_ceil(1_000);
-    (left_s > 0)
-        .then(|| format!("{} has recovered from a fault, and declines segments for {left_s} s", member.name))
+    (left_s > 0).then(|| format!("{} has had a fault, and declines segments for {left_s} s", member.name))
 }
