@@ -355,9 +355,14 @@ impl TrustStore {
             let needs_base = needs_crl
                 && self.revocations.coverage(link.issuer, certificate, seconds(now)) < Coverage::NoDelta;
             let anchor = IssuerId::of(steps.last()?.issuer);
-            if !needs_base && sources.follows_crl_urls {
-                self.revocations.note_spare_points(certificate, issuer, anchor);
-            }
+            let is_fetched = needs_base && sources.follows_crl_urls;
+            let unasked = certificate.ocsp_urls.iter().filter(|_| !sources.follows_ocsp_urls);
+            self.revocations.note_spare_points(super::SparePoints {
+                urls: certificate.http_crl_urls().filter(|_| !is_fetched).cloned().collect(),
+                responders: unasked.take(URLS_MAX).cloned().collect(),
+                issuer: (*issuer).clone(),
+                anchor,
+            });
             let delta_urls = if needs_crl && sources.follows_crl_urls {
                 self.revocations.delta_urls(link.issuer, certificate)
             } else {

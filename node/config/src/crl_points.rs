@@ -111,7 +111,7 @@ impl LearnedPoints {
         let anchor = point.anchor.as_slice().try_into().ok().map(IssuerId);
         let issuers: Vec<_> =
             point.issuers.iter().filter_map(|der| Certificate::from_der(der).ok()).collect();
-        let Some(anchor) = anchor.and_then(|anchor| self.anchor_in(gateway, anchor, &issuers)) else {
+        let Some(anchor) = anchor.and_then(|anchor| Self::anchor_in(gateway, anchor, &issuers)) else {
             return;
         };
         for issuer in &issuers {
@@ -131,9 +131,11 @@ impl LearnedPoints {
 
     /// Returns the learned sources that apply under `gateway`, without the URLs that it configures itself.
     pub fn sources(&self, gateway: &Gateway) -> Vec<Arc<CrlSource>> {
+        let rules = gateway.revocations.sources();
+        let is_enabled = if self.is_ocsp { rules.follows_ocsp_urls } else { rules.follows_crl_urls };
         let is_configured = |url: &String| gateway.crl_sources.iter().any(|source| source.urls.contains(url));
         let source = |(url, Point { issuers, anchor, .. }): (&String, &Point)| {
-            self.anchor_in(gateway, *anchor, issuers).filter(|_| !is_configured(url))?;
+            Self::anchor_in(gateway, *anchor, issuers).filter(|_| is_enabled && !is_configured(url))?;
             let authority = name_text(&issuers.last()?.subject).unwrap_or_default();
             Some(Arc::new(CrlSource { authority, certificates: issuers.clone(), urls: vec![url.clone()] }))
         };
@@ -148,18 +150,16 @@ impl LearnedPoints {
     /// Forgets the points whose CA is not in `gateway`, and those that `keep` rejects for all issuers unless a login needs them.
     pub fn retain(&self, gateway: &Gateway, keep: impl Fn(&String, &Certificate) -> bool) {
         self.points.lock().retain(|url, point| {
-            let anchor = self.anchor_in(gateway, point.anchor, &point.issuers);
+            let anchor = Self::anchor_in(gateway, point.anchor, &point.issuers);
             point.anchor = anchor.unwrap_or(point.anchor);
             anchor.is_some() && (point.is_recent() || point.issuers.iter().any(|ca| keep(url, ca)))
         });
     }
 
-    /// Returns the CA under which `gateway` follows the URLs of `issuers`. That is `anchor`, unless the configuration now
+    /// Returns the CA under which `gateway` trusts the URLs of `issuers`. That is `anchor`, unless the configuration now
     /// has only an issuer or the CA above it, with which the tunnels continue.
-    fn anchor_in(&self, gateway: &Gateway, anchor: IssuerId, issuers: &[Certificate]) -> Option<IssuerId> {
-        let sources = gateway.revocations.sources();
-        let is_enabled = if self.is_ocsp { sources.follows_ocsp_urls } else { sources.follows_crl_urls };
-        let authorities = &gateway.crl_discovery.as_ref().filter(|_| is_enabled)?.authorities;
+    fn anchor_in(gateway: &Gateway, anchor: IssuerId, issuers: &[Certificate]) -> Option<IssuerId> {
+        let authorities = &gateway.crl_discovery.as_ref()?.authorities;
         let vouches = |ca: &&Certificate| {
             issuers.iter().any(|it| IssuerId::of(it) == IssuerId::of(ca) || it.is_issued_by(ca))
         };

@@ -24,7 +24,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crypto::certificate::{Certificate, Coverage, IssuerId, MissingCrl, SparePoints, name_text};
+use crypto::certificate::{Certificate, IssuerId, MissingCrl, SparePoints, name_text};
 use ipsec::policy::Gateway;
 use node_config::active::CurrentGateway;
 use node_config::crl_cache::CrlCache;
@@ -227,12 +227,8 @@ impl Updater {
     /// Learns the URLs that the certificate of a login names: all of them, so that its tunnel can fall back to each.
     fn learn(&mut self, missing: &MissingCrl) {
         let MissingCrl { certificate, issuer, .. } = missing;
-        let (cache, revocations) = (self.shared.cache().clone(), self.gateway.revocations.clone());
-        let rules = revocations.sources();
-        let coverage = revocations.coverage(IssuerId::of(issuer), certificate, self.shared.now_s());
-        // A CRL in `crl` replaces the URLs that the nodes cannot reach.
-        let needs_base = rules.follows_crl_urls && (coverage < Coverage::NoDelta || !missing.urls.is_empty());
-        let bases = certificate.http_crl_urls().filter(|_| needs_base);
+        let cache = self.shared.cache().clone();
+        let bases = certificate.http_crl_urls().filter(|url| missing.urls.contains(url));
         let deltas = certificate.delta_urls.iter().flatten().filter(|url| missing.delta_urls.contains(url));
         for url in bases.chain(deltas) {
             self.learn_url(cache.learned(), url, issuer, missing.anchor);
@@ -246,14 +242,12 @@ impl Updater {
         }
     }
 
-    /// Learns the URLs that `crl` replaces, so that the tunnels have a source without it. Half of the places stay free for
-    /// the URLs that logins need.
-    fn learn_spare_points(&mut self) {
-        let (learned, now_s) = (self.shared.cache().learned(), self.shared.now_s());
-        for SparePoints { urls, issuer, anchor } in self.gateway.revocations.take_spare_points() {
-            let sources = self.shared.sources.lock();
-            for url in urls.iter().filter(|url| sources.is_replaced(url, &issuer, &self.gateway, now_s)) {
-                if learned.sources(&self.gateway).len() < POINTS_MAX / 2 {
+    /// Learns the URLs that a tunnel may need later. Half of the places stay free for the URLs that logins need.
+    fn learn_spare_points(&self) {
+        let cache = self.shared.cache();
+        for SparePoints { urls, responders, issuer, anchor } in self.gateway.revocations.take_spare_points() {
+            for (learned, urls) in [(cache.learned(), urls), (cache.responders(), responders)] {
+                for url in urls.iter().filter(|_| learned.sources(&self.gateway).len() < POINTS_MAX / 2) {
                     learned.learn(url, &issuer, anchor);
                 }
             }

@@ -93,9 +93,11 @@ pub(super) fn record(shared: &Shared, link: &PathLink, answer: Option<OcspStatus
     if is_revoked() && !was_revoked {
         shared.updated.notify_one();
     }
-    for Source { requests, .. } in shared.sources.lock().rows.values_mut() {
+    for (key, Source { requests, of, .. }) in &mut shared.sources.lock().rows {
         if requests.failure.as_ref().is_some_and(|failure| failure.question.as_ref() == Some(link)) {
             requests.is_only_source = answer.is_none();
+        } else if matches!(key, Key::Crl(_)) && answer.is_none() {
+            requests.is_only_source |= of.certificates.iter().any(|ca| IssuerId::of(ca) == link.issuer);
         }
     }
 }

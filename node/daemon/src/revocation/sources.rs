@@ -64,7 +64,7 @@ pub(super) struct Requests {
     pub failure: Option<Failure>,
     pub answered_at: Option<Instant>,
     reported_at: Option<Instant>,
-    /// Whether a certificate has needed this CRL and names no responder, or has got no status when this responder failed.
+    /// Whether a certificate has needed this CRL and has no responder that answers, or has got no status when this responder failed.
     pub is_only_source: bool,
     /// The validators of the last CRL. This and the remaining fields are for downloads only.
     pub version: Validators,
@@ -170,12 +170,13 @@ impl Sources {
         }
     }
 
-    /// Returns whether all CRLs of `ca` come from `crl`, and a current one covers the distribution point `url`.
-    pub fn is_replaced(&self, url: &str, ca: &Certificate, gateway: &Gateway, now_s: i64) -> bool {
+    /// Returns whether no source of the CRLs of `ca` fails, and a current one covers the distribution point `url`.
+    fn is_replaced(&self, url: &str, ca: &Certificate, gateway: &Gateway, now_s: i64) -> bool {
         let lists = gateway.revocations.lists_of(IssuerId::of(ca));
-        let mut learned = self.rows.values().filter(|row| !row.is_configured).flat_map(|row| &row.cached);
+        let mut stale =
+            self.rows.values().filter(|it| it.requests.failure.is_some()).flat_map(|it| &it.cached);
         lists.iter().any(|it| it.covers_point(url) && it.coverage(&lists, now_s) == Coverage::Complete)
-            && !learned.any(|cached| lists.iter().any(|it| Arc::ptr_eq(it, &cached.list)))
+            && !stale.any(|cached| lists.iter().any(|it| Arc::ptr_eq(it, &cached.list)))
     }
 
     /// Returns the learned CRL URLs that have no CRL, and that nothing needs now.

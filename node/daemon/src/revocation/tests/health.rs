@@ -1,6 +1,6 @@
 //! Tests when a CA counts as having no fresh CRL.
 
-use crypto::certificate::TrustStore;
+use crypto::certificate::{RevocationSources, TrustStore};
 
 use super::*;
 use crate::revocation::health::{OUTAGE_MIN, check};
@@ -23,7 +23,7 @@ impl Updater {
     }
 
     /// Records a download that has started `ago`, and failed.
-    fn fail(&mut self, url: &str, ago: Duration) {
+    pub(super) fn fail(&mut self, url: &str, ago: Duration) {
         self.update_sources();
         self.requests(url, |it| it.failure = None);
         self.requests(url, |it| it.started_at = Some(Instant::now() - ago));
@@ -113,6 +113,32 @@ async fn url_that_a_file_replaces_is_learned_but_needed_only_without_that_file()
     assert_eq!(Vec::from_iter(sources.unneeded_urls(&gateway, now_s)), [MIRROR, URL]);
     assert!(sources.unneeded_urls(&gateway, VALID_PERIOD.1 as i64).is_empty(), "the file has expired");
     assert!(sources.unneeded_urls(&following(&root), now_s).is_empty(), "the file was removed");
+}
+
+#[tokio::test]
+async fn url_of_a_covered_certificate_is_needed_once_it_is_followed_and_the_other_fails() {
+    let root = Ca::root("corp");
+    let mut updater = alone(&following(&root));
+    let (gateway, now_s) = (updater.gateway.clone(), updater.shared.now_s());
+    let follow = |follows_crl_urls| {
+        gateway.revocations.set_sources(RevocationSources { follows_crl_urls, ..Default::default() });
+    };
+    follow(false);
+    let mut store = TrustStore::with_revocations(gateway.revocations.clone());
+    store.add(root.certificate.as_bytes()).unwrap();
+    for url in [URL, MIRROR] {
+        assert_eq!(store.missing_crls(&[missing(&root, &[url]).certificate], &[], now_s as u64), []);
+    }
+    updater.learn_spare_points();
+    updater.cache().learned().retain(&gateway, |_, _| true);
+    assert!(updater.cache().sources(&gateway).is_empty());
+
+    follow(true);
+    updater.cache().store(URL, &root.revoke(&[], VALID_PERIOD), &certificates(&root)).unwrap();
+    assert_eq!(updater.health(), "");
+    assert_eq!(Vec::from_iter(updater.shared.sources.lock().unneeded_urls(&gateway, now_s)), [MIRROR]);
+    updater.fail(URL, Duration::ZERO);
+    assert!(updater.shared.sources.lock().unneeded_urls(&gateway, now_s).is_empty());
 }
 
 #[tokio::test]

@@ -88,7 +88,7 @@ async fn responder_of_other_certificates_hides_no_failure() {
 }
 
 #[tokio::test]
-async fn learned_responder_does_not_hide_an_expired_crl() {
+async fn learned_responder_hides_no_needed_or_expired_crl() {
     let root = Ca::root("corp");
     let (ca, configuration) = (certificates(&root).remove(0), following(&root));
     configuration
@@ -96,6 +96,12 @@ async fn learned_responder_does_not_hide_an_expired_crl() {
         .set_sources(RevocationSources { follows_ocsp_urls: true, ..Default::default() });
     let mut updater = alone(&configuration);
     updater.cache().responders().learn(CLOSED_PORT, &ca, IssuerId::of(&ca));
+    let url = "http://pki.example.org/corp.crl";
+    updater.cache().learned().learn(url, &ca, IssuerId::of(&ca));
+    updater.fail(url, Duration::ZERO);
+    assert_eq!(updater.health(), "");
+    record(&updater.shared, &link(&root), None);
+    assert!(updater.health().contains(url), "a tunnel gets no status from the responder");
     updater.put_file(&root, &root.revoke(&[], (1_000, 2_000)));
     assert!(updater.health().contains("expired on"));
 }
