@@ -257,7 +257,8 @@ fn revoke(
             .hint(format!("pontoon pki list {name}")));
         }
     }
-    chosen.retain(|it| it.revoked_at.is_none());
+    // A newer certificate does not supersede that of another device.
+    chosen.retain(|it| it.revoked_at.is_none() && (!superseded || it.name.eq_ignore_ascii_case(name)));
     let at = now_s();
     if superseded
         && let Some(newest) = chosen.pop()

@@ -44,7 +44,7 @@ pub enum Purpose {
 #[derive(Debug)]
 pub struct Store {
     backing: Backing,
-    /// The records of the name given to `open`, or else all. Oldest first.
+    /// The records of the name given to `open`, or else all. Oldest first. Except for issuing, a further name counts too.
     pub records: Vec<IssuedCertificate>,
 }
 
@@ -67,6 +67,15 @@ pub struct Source {
     pub authority: Option<String>,
 }
 
+impl Purpose {
+    /// A user can log in under any name of a certificate. A renewal replaces the files of the first one, so only that counts.
+    fn concerns(self, record: &IssuedCertificate, name: &str) -> bool {
+        let further =
+            record.alternative_names.iter().filter(|_| self != Purpose::Issue && !record.is_gateway);
+        [&record.name].into_iter().chain(further).any(|it| it.eq_ignore_ascii_case(name))
+    }
+}
+
 impl Store {
     /// A cluster's records include every committed change, unless they are only listed.
     pub fn open(
@@ -75,6 +84,7 @@ impl Store {
         purpose: Purpose,
         context: &Context,
     ) -> Result<Store, UserError> {
+        let is_wanted = |it: &IssuedCertificate| name.is_none_or(|name| purpose.concerns(it, name));
         let path = dir.unwrap_or(Path::new(DEFAULT_DIR));
         let directory =
             (dir.is_some() || Directory::has_ca(path)).then(|| Directory::open(path)).transpose()?;
@@ -103,14 +113,14 @@ impl Store {
                 let of_cluster = handover::to_directory(&mut directory, &known)?;
                 let others = if purpose == Purpose::Issue { &[][..] } else { &of_cluster };
                 let mut records = directory::merged(&directory.records, others);
-                records.retain(|it| name.is_none_or(|name| it.name.eq_ignore_ascii_case(name)));
+                records.retain(is_wanted);
                 let backing = Backing::Directory { directory: Box::new(directory), is_shared };
                 return Ok(Store { backing, records });
             }
         }
         let with_hint =
             |error: UserError| error.hint("--dir DIR   (names the directory of a CA), or pontoon pki init");
-        let listed = list(name, purpose != Purpose::List, context)
+        let listed = list(name.filter(|_| purpose == Purpose::Issue), purpose != Purpose::List, context)
             .map_err(|error| if error.exit == Exit::NoQuorum { error } else { with_hint(error) })?;
         if listed.authority.is_none() && listed.certificates.is_empty() {
             let why =
@@ -120,7 +130,10 @@ impl Store {
         warn_of_missing_records(&listed, context);
         let records = listed.certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();
         let backing = Backing::Cluster { authority: listed.authority, dir: same_dir };
-        Ok(Store { backing, records: records.map_err(UserError::failed)? })
+        Ok(Store {
+            backing,
+            records: records.map_err(UserError::failed)?.into_iter().filter(is_wanted).collect(),
+        })
     }
 
     pub fn source(&self) -> Source {
@@ -153,12 +166,6 @@ impl Store {
                 self.source()
             ))
             .hint("pontoon pki list"));
-        }
-        // A renewal replaces the files of the record's name, which the daemon must not choose.
-        if self.records.iter().any(|it| !it.name.eq_ignore_ascii_case(name)) {
-            return Err(UserError::failed(
-                "the node has sent a certificate of another name; nothing was changed",
-            ));
         }
         Ok(&self.records)
     }
@@ -257,18 +264,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn record_of_another_name_is_refused() {
-        let records = vec![IssuedCertificate {
-            name: "anna".into(),
+    fn further_name_counts_except_for_a_renewal() {
+        let record = IssuedCertificate {
+            name: "laptop".into(),
             issuer: [1; 32],
             serial: vec![1],
-            alternative_names: Vec::new(),
+            alternative_names: vec!["anna".into()],
             is_gateway: false,
             issued_at: 0,
             expires_at: 1,
             revoked_at: None,
-        }];
-        let store = Store { backing: Backing::Cluster { authority: None, dir: None }, records };
-        assert!(store.named("Anna").is_ok() && store.named("ben").is_err());
+        };
+        for (name, expected) in [("Laptop", [true; 3]), ("Anna", [true, true, false]), ("ben", [false; 3])] {
+            let purposes = [Purpose::List, Purpose::Revoke, Purpose::Issue];
+            assert_eq!(purposes.map(|purpose| purpose.concerns(&record, name)), expected, "{name}");
+        }
     }
 }
