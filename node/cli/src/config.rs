@@ -18,6 +18,7 @@ use node_api::{
 use node_config::GatewaySource;
 use node_control::call;
 use node_control::config::{discards_settings, is_revision_conflict, revision_conflict};
+use node_control::is_unknown_request;
 
 use super::pki::handover::{self, CaKey};
 use super::setup::questions::Questions;
@@ -102,8 +103,8 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
             if base.or(if_revision).is_none() && std::io::stdin().is_terminal() {
                 confirm_if_outdated(&source, context)?;
             }
-            let call =
-                call::ConfigApply { source: source.into(), comment, if_revision: base.or(if_revision) };
+            let if_revision = base.or(if_revision);
+            let call = call::ConfigApply { source: source.into(), comment, if_revision, exact: false };
             let apply = || context.slow_call(call, CHANGE_TIMEOUT);
             match handover::around_apply(ca_key, context, apply) {
                 Err(error) if base.is_some() => Err(base_error(error)),
@@ -149,7 +150,23 @@ fn confirm_if_outdated(source: &GatewaySource, context: &Context) -> Result<(), 
 }
 
 pub fn diff_call(source: &GatewaySource) -> call::ConfigDiff {
-    call::ConfigDiff { source: source.clone().into(), has_base: false }
+    call::ConfigDiff { source: source.clone().into(), exact: false }
+}
+
+/// Applies a change of the revision `base` as it is, even if it brings back an older certificate.
+pub fn apply_exact(
+    source: &GatewaySource,
+    comment: Option<String>,
+    base: u64,
+    context: &Context,
+) -> Result<ConfigApplied, UserError> {
+    let apply = |exact| {
+        let (source, comment) = (source.clone().into(), comment.clone());
+        context
+            .slow_call(call::ConfigApply { source, comment, if_revision: Some(base), exact }, CHANGE_TIMEOUT)
+    };
+    // A daemon of an older release does not know the argument, and applies every source as it is.
+    apply(true).or_else(|error| if is_unknown_request(&error) { apply(false) } else { Err(error) })
 }
 
 pub fn print_applied(applied: &ConfigApplied, context: &Context) -> Result<Exit, UserError> {
@@ -294,7 +311,11 @@ pub fn applied_text(applied: &ConfigApplied) -> String {
     format!(
         "{}{more}{}: revision {} is active on all live nodes{origin}\n{}{notices}{undo}",
         changes(listed),
-        change_count(applied.changes.len()),
+        if applied.changes.is_empty() {
+            "no setting changed".into()
+        } else {
+            change_count(applied.changes.len())
+        },
         revision.revision,
         impact_text(applied.impact)
     )

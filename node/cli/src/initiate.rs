@@ -5,6 +5,7 @@ use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
 use node_api::{Initiated, rows};
 use node_control::call;
+use node_control::timeout_error;
 
 use super::Context;
 
@@ -15,7 +16,16 @@ pub struct InitiateArgs {
 }
 
 pub fn execute(args: InitiateArgs, context: &Context) -> Result<Exit, UserError> {
-    let initiated = context.call(call::Initiate { connection: args.connection })?;
+    let InitiateArgs { connection } = args;
+    let initiated = context.call(call::Initiate { connection: connection.clone() }).map_err(|error| {
+        if error != timeout_error() || context.call(call::ClusterVersion).is_err() {
+            return error;
+        }
+        UserError::timed_out(format!("{connection} is not up yet"))
+            .why("its peer has not answered; the attempt continues")
+            .hint("pontoon events")
+            .hint("a longer --timeout")
+    })?;
     for part in &initiated.unserved {
         context.out.warn(&format!(
             "warning: only a part of {part} is carried: the peer has refused the rest, or not answered yet"

@@ -7,6 +7,8 @@ use node_api::error::UserError;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+const KINDS: [SignalKind; 3] = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
+
 pub struct StopSignals {
     signals: Vec<Signal>,
     runtime: Runtime,
@@ -16,16 +18,16 @@ impl StopSignals {
     pub fn catch() -> Result<StopSignals, UserError> {
         let failed = |error: std::io::Error| UserError::failed("cannot handle signals").why(error);
         let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
-        let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
-        let signals: std::io::Result<_> = runtime.block_on(async { kinds.into_iter().map(signal).collect() });
+        let signals: std::io::Result<_> = runtime.block_on(async { KINDS.into_iter().map(signal).collect() });
         Ok(StopSignals { signals: signals.map_err(failed)?, runtime })
     }
 
-    /// Returns true if a signal has arrived, or arrives within `limit`.
-    pub fn wait(&mut self, limit: Duration) -> bool {
+    /// Returns the signal that has arrived, or arrives within `limit`.
+    pub fn wait(&mut self, limit: Duration) -> Option<SignalKind> {
         let any = select_all(self.signals.iter_mut().map(|signal| Box::pin(signal.recv())));
         // The runtime notices a signal only while it waits.
         let limit = limit.max(Duration::from_millis(1));
-        self.runtime.block_on(async { tokio::time::timeout(limit, any).await.is_ok() })
+        let (_, at, _) = self.runtime.block_on(async { tokio::time::timeout(limit, any).await }).ok()?;
+        Some(KINDS[at])
     }
 }

@@ -108,15 +108,21 @@ calls! {
         ClusterVersion -> u32, Viewer;
         /// Returns a revision, by default the newest, with fingerprints in place of its secrets.
         ConfigShow { revision: Option<u64> } -> api::ConfigShown, Admin;
-        /// Returns what `ConfigApply` would change; with `has_base`, if it is given `if_revision`.
+        /// Returns what `ConfigApply` would change.
         ConfigDiff {
             source: WireSource,
             #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-            has_base: bool,
+            exact: bool,
         } -> api::ConfigDiff, Admin;
-        /// Commits a new revision. Returns when all live nodes enforce it.
-        ConfigApply { source: WireSource, comment: Option<String>, if_revision: Option<u64> } -> api::ConfigApplied,
-            Admin, audit(comment);
+        /// Commits a new revision. Returns when all live nodes enforce it. Without `exact`, a certificate that has been
+        /// renewed stays in force.
+        ConfigApply {
+            source: WireSource,
+            comment: Option<String>,
+            if_revision: Option<u64>,
+            #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+            exact: bool,
+        } -> api::ConfigApplied, Admin, audit(comment);
         /// Returns the current revision with its secrets, and records that they have left the daemon.
         ConfigExport -> wire::ExportContent, Admin, audit_offline();
         ConfigHistory -> api::ConfigHistory, Viewer;

@@ -190,7 +190,12 @@ fn decode_error(error: &serde_json::Error) -> UserError {
         .hint("systemctl restart pontoon   (to run the installed release)")
 }
 
-pub(crate) fn timeout_error() -> UserError {
+/// Returns whether the daemon does not know the call or an argument. All releases have these texts.
+pub fn is_unknown_request(error: &UserError) -> bool {
+    error.what == "invalid request" || error.what.starts_with("invalid arguments for ")
+}
+
+pub fn timeout_error() -> UserError {
     UserError::timed_out("the daemon did not reply in time")
         .why("the command may still take effect")
         .hint("pontoon status")

@@ -7,6 +7,7 @@ use crypto::certificate::{PathRules, Revocations};
 use ipsec::policy::{Dialect, Gateway};
 use node_api as api;
 use node_api::error::{Exit, UserError};
+use node_api::text::abridged;
 use node_config::crl_files::{self, CrlRemoval, CrlReview};
 use node_config::{GatewaySource, rejection_error};
 use node_observe::Event;
@@ -70,12 +71,23 @@ pub struct ConfigSource {
     pub source: GatewaySource,
 }
 
-/// A revision that all live nodes enforce.
+/// The most changed keys that an error names.
+const KEYS_NAMED_MAX: usize = 20;
+
+/// A committed revision. All live nodes enforce it, unless there is a `failure`.
 #[derive(Clone, Debug)]
 pub struct Enforced {
     pub about: api::ConfigRevision,
     /// The names of the other gateways.
     pub silent: Vec<String>,
+    pub failure: Option<UserError>,
+}
+
+impl Enforced {
+    /// `confirmed` has the names of the silent gateways, or the failure.
+    pub fn new(about: api::ConfigRevision, confirmed: ControlResult<Vec<String>>) -> Enforced {
+        Enforced { about, failure: confirmed.clone().err(), silent: confirmed.unwrap_or_default() }
+    }
 }
 
 /// Builds the error for a change that was made for another revision than the current one.
@@ -139,7 +151,7 @@ impl<B: ConfigStore> Handle<call::ConfigShow> for B {
 
 impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
     async fn handle(&self, call: call::ConfigDiff) -> ControlResult<api::ConfigDiff> {
-        let (source, kept) = as_applied(self, call.source.into(), !call.has_base).await?;
+        let (source, kept) = as_applied(self, call.source.into(), !call.exact).await?;
         let Change { previous, changes, gateway, crls, .. } =
             Change::new(self, source, CrlRemoval::Allowed).await?;
         let api::ConfigPreview { impact, mut conflicts, mut notices } =
@@ -154,10 +166,9 @@ impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
 
 impl<B: ConfigStore> Handle<call::ConfigApply> for B {
     async fn handle(&self, call: call::ConfigApply) -> ControlResult<api::ConfigApplied> {
-        let call::ConfigApply { source, comment, if_revision } = call;
+        let call::ConfigApply { source, comment, if_revision, exact } = call;
         let caught_up = self.catch_up().await;
-        // A source that names its base is no outdated file.
-        let may_be_outdated = if_revision.is_none();
+        let may_be_outdated = !exact;
         let (mut source, mut notices) = as_applied(self, source.into(), may_be_outdated).await?;
         let change = Change::new(self, source.clone(), CrlRemoval::Allowed).await?;
         caught_up?;
@@ -171,14 +182,13 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
             notices.extend(undone(&change.changes));
             notices.extend(gains(&self.access_changes(change.gateway.clone()).await?));
         }
-        let mut applied = if change.is_stored(&source).await? {
+        if change.is_stored(&source).await? {
             notices.extend(comment.map(|_| "the comment was not stored".to_owned()));
-            change.commit(self, |_| self.config_confirm(previous)).await?
-        } else {
-            change.commit(self, |gateway| self.config_apply(source, gateway, comment, Some(previous))).await?
-        };
-        applied.notices.extend(notices);
-        Ok(applied)
+            return change.commit(self, notices, |_| self.config_confirm(previous)).await;
+        }
+        change
+            .commit(self, notices, |gateway| self.config_apply(source, gateway, comment, Some(previous)))
+            .await
     }
 }
 
@@ -194,14 +204,12 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
             it.new.is_some() && it.key.starts_with("authorities.") && it.key.ends_with(".key")
         };
         let restores_key = change.changes.iter().any(sets_key);
-        let mut applied =
-            change.commit(self, |_| self.config_apply(target.source, None, None, checked)).await?;
-        applied.notices.extend(restores_key.then(|| {
+        let notices = Vec::from_iter(restores_key.then(|| {
             "if the CA's directory has issued certificates without the cluster, run `pontoon pki list --dir DIR`, \
              or the cluster cannot revoke them"
                 .to_owned()
         }));
-        Ok(applied)
+        change.commit(self, notices, |_| self.config_apply(target.source, None, None, checked)).await
     }
 }
 
@@ -285,10 +293,11 @@ impl Change {
         Ok(*current == *source || blocking(move || current.relocated()).await?.as_ref() == Some(source))
     }
 
-    /// Runs `commit` with the new policy if every live node can enforce the change.
+    /// Runs `commit` with the new policy if every live node can enforce the change. The result has `more_notices` too.
     async fn commit<B: ConfigStore, F: Future<Output = ControlResult<Enforced>>>(
         self,
         backend: &B,
+        more_notices: Vec<String>,
         commit: impl FnOnce(Option<Gateway>) -> F,
     ) -> ControlResult<api::ConfigApplied> {
         let Change { previous, current, changes, gateway, crls } = self;
@@ -317,10 +326,20 @@ impl Change {
             return Err(UserError::usage("the configuration cannot be enforced; nothing was changed")
                 .why(conflicts.join("\n")));
         }
-        let Enforced { about: revision, silent } = commit(Arc::into_inner(gateway)).await?;
+        let Enforced { about: revision, silent, failure } = commit(Arc::into_inner(gateway)).await?;
         notices.extend(
             silent.iter().map(|name| format!("{name} has not confirmed it; it follows once it is back")),
         );
+        notices.extend(more_notices);
+        if let Some(error) = failure {
+            // A second attempt would find no change, and so have nothing to report.
+            let keys = Vec::from_iter(changes.into_iter().map(|change| change.key));
+            let keys =
+                (!keys.is_empty()).then(|| format!("changed: {}", abridged(&keys, KEYS_NAMED_MAX, ", ")));
+            let notes = notices.iter().map(|notice| format!("note: {notice}"));
+            let why = Vec::from_iter(error.why.clone().into_iter().chain(keys).chain(notes));
+            return Err(error.why(why.join("\n")));
+        }
         let changed = revision.revision != previous;
         Ok(api::ConfigApplied { revision, changed, previous, notices, changes, impact: Some(impact) })
     }

@@ -31,7 +31,7 @@ pub mod wire;
 pub use backend::{Backend, ControlResult, Ready};
 pub use call::Call;
 pub use caller::Caller;
-pub use client::Client;
+pub use client::{Client, is_unknown_request, timeout_error};
 pub use http::Http;
 pub use route::{AnyResponse, BoxFuture, Dispatch, Handle, Request, Response};
 pub use row::{Audit, AuditArguments, Privilege, Row};

@@ -48,7 +48,7 @@ pub(crate) async fn keep_renewed<B: ConfigStore>(
     let history: Vec<_> = history.into_iter().map(|it| it.source).collect();
     blocking(move || {
         let notice = |file| format!(
-            "{file} is older than the certificate in force, which stays; `--base` or `pontoon config certificate` installs it"
+            "{file} is older than the certificate in force, which stays; `pontoon config certificate` installs it"
         );
         let notices = source.keep_renewed(&history, dropped_before_s).into_iter().map(notice).collect();
         (source, notices)

@@ -115,8 +115,12 @@ async fn daemon_error_reaches_client_unchanged() {
 async fn config_is_applied_shown_diffed_and_rolled_back() {
     let daemon = Daemon::start().await;
     let show = |revision| call::ConfigShow { revision };
-    let apply =
-        |source, if_revision| call::ConfigApply { source, comment: Some("first".into()), if_revision };
+    let apply = |source, if_revision| call::ConfigApply {
+        source,
+        comment: Some("first".into()),
+        if_revision,
+        exact: false,
+    };
 
     let empty = daemon.call(show(None)).await.unwrap();
     assert_eq!((empty.current, empty.timing.heartbeat_ms), (None, 25));
@@ -135,7 +139,7 @@ async fn config_is_applied_shown_diffed_and_rolled_back() {
 
     let newer = CONFIG.replace("10.20.0.0/16", "10.21.0.0/16");
     let diff = daemon
-        .call(call::ConfigDiff { source: source(&newer, "a secret of decent length"), has_base: false })
+        .call(call::ConfigDiff { source: source(&newer, "a secret of decent length"), exact: false })
         .await
         .unwrap();
     assert_eq!(diff.revision, 1);
@@ -160,14 +164,28 @@ async fn config_is_applied_shown_diffed_and_rolled_back() {
 }
 
 #[tokio::test]
+async fn revision_that_a_node_does_not_enforce_still_names_its_changes() {
+    let daemon = Daemon::start().await;
+    let (source, comment) = (source(CONFIG, "a secret of decent length"), Some("unenforced".into()));
+    let error = daemon
+        .call(call::ConfigApply { source, comment, if_revision: None, exact: false })
+        .await
+        .unwrap_err();
+    let why = error.why.unwrap();
+    assert!(error.exit == Exit::TimedOut && why.starts_with("edge-2\nchanged: connections.branch"), "{why}");
+}
+
+#[tokio::test]
 async fn same_text_makes_a_revision_only_in_another_dialect() {
     use ipsec::policy::Dialect::{V2, V3};
     let daemon = Daemon::start().await;
     for (dialect, expected) in [(V2, (1, true)), (V2, (1, false)), (V3, (2, true)), (V3, (2, false))] {
         let source: GatewaySource = source(CONFIG, "a secret of decent length").into();
         let source = source.with_dialect(dialect).into();
-        let applied =
-            daemon.call(call::ConfigApply { source, comment: None, if_revision: None }).await.unwrap();
+        let applied = daemon
+            .call(call::ConfigApply { source, comment: None, if_revision: None, exact: false })
+            .await
+            .unwrap();
         assert_eq!((applied.revision.revision, applied.changed), expected);
     }
 }

@@ -94,7 +94,7 @@ pub fn execute(args: &CaptureArgs, context: &Context) -> Result<Exit, UserError>
         }
         stop = stop
             || recording.is_full()
-            || signals.wait(if more { Duration::ZERO } else { POLL_INTERVAL })
+            || signals.wait(if more { Duration::ZERO } else { POLL_INTERVAL }).is_some()
             || args.duration.is_some_and(|duration| started.elapsed() >= duration);
         reply = poll(&recording, stop);
     }

@@ -6,12 +6,11 @@ use crypto::Secret;
 use node_api::error::{Exit, UserError};
 use node_config::read_bounded;
 use node_config::source::FILE_LEN_MAX;
-use node_control::call;
 use node_control::config::is_revision_conflict;
 
 use super::export::{Revision, fetch};
 use crate::Context;
-use crate::config::{CHANGE_TIMEOUT, base_error, print_applied};
+use crate::config::{CHANGE_TIMEOUT, apply_exact, base_error, print_applied};
 
 /// An attempt fails if another revision is applied between its export and its commit.
 const ATTEMPTS_MAX: usize = 3;
@@ -42,9 +41,7 @@ pub fn certificate(args: &CertificateArgs, context: &Context) -> Result<Exit, Us
     loop {
         let Revision { revision, source, .. } = fetch(context, CHANGE_TIMEOUT)?;
         let source = source.with_certificate(&chain, &key, args.connection.as_deref())?;
-        let comment = args.comment.clone();
-        let call = call::ConfigApply { source: source.into(), comment, if_revision: Some(revision) };
-        match context.slow_call(call, CHANGE_TIMEOUT) {
+        match apply_exact(&source, args.comment.clone(), revision, context) {
             Err(error) if is_revision_conflict(&error) && attempts < ATTEMPTS_MAX => attempts += 1,
             result => return print_applied(&result.map_err(base_error)?, context),
         }

@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use node_api::error::{Exit, UserError, describe_io_error};
@@ -18,11 +19,12 @@ use node_control::config::revision_conflict;
 use node_pki::files::write_error;
 use serde::Serialize;
 use tempfile::TempDir;
+use tokio::signal::unix::SignalKind;
 
 use super::directory;
 use super::export::{Revision, fetch};
 use crate::Context;
-use crate::config::{CHANGE_TIMEOUT, base_error, diff_call, diff_text, load, print_applied};
+use crate::config::{CHANGE_TIMEOUT, apply_exact, base_error, diff_call, diff_text, load, print_applied};
 use crate::pki::handover;
 use crate::setup::questions::Questions;
 use crate::signals::StopSignals;
@@ -35,6 +37,8 @@ struct Export {
     source: GatewaySource,
     dir: PathBuf,
     file: PathBuf,
+    /// Whether the editor runs.
+    is_open: AtomicBool,
 }
 
 /// The output if nothing is applied, with the field names of `ConfigApplied`.
@@ -50,17 +54,21 @@ pub fn edit(comment: Option<String>, context: &Context) -> Result<Exit, UserErro
     let mut signals = StopSignals::catch()?;
     let mut dir = private_directory()?;
     let (file, _) = directory::write(&source, dir.path())?;
-    let export = Arc::new(Export { source, dir: dir.path().to_owned(), file: file.clone() });
+    let export = Arc::new(Export { source, dir: dir.path().to_owned(), file, is_open: false.into() });
     let watched = export.clone();
     std::thread::spawn(move || {
-        if signals.wait(Duration::MAX) {
-            watched.exit_interrupted();
+        while let Some(signal) = signals.wait(Duration::MAX) {
+            // Ctrl-C in the editor is meant for the editor.
+            if signal != SignalKind::interrupt() || !watched.is_open.load(Ordering::Relaxed) {
+                watched.exit_interrupted();
+            }
         }
     });
 
-    let opened = run_editor(&file);
+    let opened = export.open();
     let is_edited = export.is_edited();
-    match opened.and_then(|()| if is_edited { apply(&file, revision, comment, context) } else { Ok(None) }) {
+    match opened.and_then(|()| if is_edited { apply(&export, revision, comment, context) } else { Ok(None) })
+    {
         Ok(Some(applied)) => print_applied(&applied, context),
         Ok(None) => context.finish(
             &Unchanged { revision, changed: false },
@@ -76,6 +84,13 @@ pub fn edit(comment: Option<String>, context: &Context) -> Result<Exit, UserErro
 }
 
 impl Export {
+    fn open(&self) -> Result<(), UserError> {
+        self.is_open.store(true, Ordering::Relaxed);
+        let result = run_editor(&self.file);
+        self.is_open.store(false, Ordering::Relaxed);
+        result
+    }
+
     fn is_edited(&self) -> bool {
         let has = |path: &Path, bytes: &[u8]| read_bounded(path, bytes.len()).is_ok_and(|it| it == bytes);
         !has(&self.file, self.source.toml.as_bytes())
@@ -102,7 +117,7 @@ impl Export {
 
 /// Checks and applies the edited file. At a terminal, shows the changes first; returns `None` if they are declined.
 fn apply(
-    file: &Path,
+    export: &Export,
     base: u64,
     comment: Option<String>,
     context: &Context,
@@ -111,17 +126,17 @@ fn apply(
     let is_terminal = stdin.is_terminal();
     let mut questions = Questions::new(is_terminal.then_some(&mut stdin as &mut dyn BufRead));
     let (source, ca_key) = loop {
-        match load(file, context) {
+        match load(&export.file, context) {
             Ok(loaded) => break loaded,
             Err(error) if error.exit != Exit::Usage => return Err(error),
             Err(error) if questions.confirm(&format!("{error}\nEdit it again?"))? != Some(true) => {
                 return Err(error);
             }
-            Err(_) => run_editor(file)?,
+            Err(_) => export.open()?,
         }
     };
     if is_terminal {
-        let preview = call::ConfigDiff { has_base: true, ..diff_call(&source) };
+        let preview = call::ConfigDiff { exact: true, ..diff_call(&source) };
         let diff = match context.slow_call(preview, CHANGE_TIMEOUT) {
             // A daemon of an older release does not know the argument.
             Err(error) if error.exit == Exit::Usage => context.slow_call(diff_call(&source), CHANGE_TIMEOUT),
@@ -134,8 +149,7 @@ fn apply(
             return Ok(None);
         }
     }
-    let call = call::ConfigApply { source: source.into(), comment, if_revision: Some(base) };
-    let apply = || context.slow_call(call, CHANGE_TIMEOUT);
+    let apply = || apply_exact(&source, comment, base, context);
     handover::around_apply(ca_key, context, apply).map(Some).map_err(base_error)
 }
 

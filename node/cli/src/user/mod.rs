@@ -207,7 +207,7 @@ fn name_warning(name: &UserName) -> Option<String> {
 
 /// Explains the error with which a daemon refuses a call or a field that it does not know.
 pub(crate) fn explain_unknown(error: UserError) -> UserError {
-    if error.what != "invalid request" {
+    if !node_control::is_unknown_request(&error) {
         return error;
     }
     UserError::usage("the daemon does not support this command or one of its options; nothing was changed")

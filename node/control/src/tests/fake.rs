@@ -49,8 +49,8 @@ impl Backend for Fake {
             Call::ConfigShow { revision } => route(self, call::ConfigShow { revision }),
             Call::ConfigDiff { source, has_base } => route(self, call::ConfigDiff { source, has_base }),
             Call::ConfigRollback { revision } => route(self, call::ConfigRollback { revision }),
-            Call::ConfigApply { source, comment, if_revision } => {
-                route(self, call::ConfigApply { source, comment, if_revision })
+            Call::ConfigApply { source, comment, if_revision, exact } => {
+                route(self, call::ConfigApply { source, comment, if_revision, exact })
             }
             Call::ConfigHistory => {
                 let revisions = self.revisions.lock().iter().rev().map(|it| it.about.clone()).collect();
@@ -156,11 +156,17 @@ impl ConfigStore for Fake {
             rollback_of: revisions.iter().find(|old| old.source == source).map(|old| old.about.revision),
         };
         revisions.push(ConfigSource { about: about.clone(), source });
-        Ok(crate::config::Enforced { about, silent: Vec::new() })
+        let is_unenforced = about.comment.as_deref() == Some("unenforced");
+        let failure = is_unenforced.then(|| UserError::timed_out("not in force").why("edge-2"));
+        Ok(crate::config::Enforced { about, silent: Vec::new(), failure })
     }
 
     async fn config_confirm(&self, revision: u64) -> ControlResult<crate::config::Enforced> {
-        Ok(crate::config::Enforced { about: self.config_source(Some(revision))?.about, silent: Vec::new() })
+        Ok(crate::config::Enforced {
+            about: self.config_source(Some(revision))?.about,
+            silent: Vec::new(),
+            failure: None,
+        })
     }
 
     async fn access_changes(

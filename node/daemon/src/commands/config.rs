@@ -166,18 +166,17 @@ impl ConfigStore for Daemon {
             comment: about.comment.clone(),
             rollback_of: about.rollback_of,
         });
-        let silent = self.confirm(&cluster, revision, committed.index, timeout).await?;
-        Ok(Enforced { about, silent })
+        Ok(Enforced::new(about, self.confirm(&cluster, revision, committed.index, timeout).await))
     }
 
     async fn config_confirm(&self, revision: u64) -> ControlResult<Enforced> {
         let (cluster, stored) = (self.member()?, self.config_source(Some(revision))?);
         let index = cluster.state().applied();
         let timeout = enforce_timeout(&self.config.timing, stored.source.size());
-        let silent = self.confirm(&cluster, revision, index, timeout).await?;
+        let confirmed = self.confirm(&cluster, revision, index, timeout).await;
         // A node that does not respond copies the new CRLs from the others.
         self.fan_out(self.all_gateways(), method::REFRESH_REVOCATIONS, |_| ()).await;
-        Ok(Enforced { about: stored.about, silent })
+        Ok(Enforced::new(stored.about, confirmed))
     }
 
     async fn access_changes(&self, new: Arc<Gateway>) -> ControlResult<Vec<AccessChange>> {

@@ -55,8 +55,10 @@ impl Handle<call::RecordCertificates> for Daemon {
         let records = certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();
         let records = records.map_err(UserError::usage)?;
         self.record_certificates(&records).await?;
-        if records.iter().any(|it| it.revoked_at.is_some()) {
-            self.confirm_revocation().await?;
+        let revoked = records.iter().filter(|it| it.revoked_at.is_some());
+        let revoked = Vec::from_iter(revoked.map(|it| format!("{} ({})", it.name, hex::encode(&it.serial))));
+        if !revoked.is_empty() {
+            self.confirm_revocation(&revoked).await?;
         }
         Ok(RecordReply::Recorded)
     }
@@ -115,7 +117,7 @@ impl Daemon {
     }
 
     /// Fails if a node carries tunnels without the revocations that this one has applied.
-    async fn confirm_revocation(&self) -> ControlResult<()> {
+    async fn confirm_revocation(&self, revoked: &[String]) -> ControlResult<()> {
         let index = self.member()?.state().applied();
         let unanswered = self.confirm_applied(index).await;
         let late = unanswered.iter().filter(|it| it.still_serving);
@@ -124,7 +126,7 @@ impl Daemon {
             return Ok(());
         }
         Err(UserError::timed_out("the revocation is committed, but not yet in force on all nodes")
-            .why(late.join("\n"))
+            .why(format!("{}\nrevoked: {}", late.join("\n"), node_api::text::findings(revoked)))
             .hint("pontoon status"))
     }
 

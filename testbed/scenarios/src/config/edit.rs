@@ -36,6 +36,7 @@ fn two_administrators(env: &TestEnv) -> Result {
     ensure!(nightly["changed"] == false && nightly["revision"] == 1, "an unchanged file gives {nightly}");
     expect("EDITOR=true pontoon config edit", 0, &["nothing was applied"])?;
     expect("EDITOR=false pontoon config edit", FAILED, &["the editor failed"])?;
+    expect("EDITOR='kill -INT $PPID; sleep 0.5; test -e' pontoon config edit", 0, &["nothing was applied"])?;
     let interrupt = r#"echo "$1" >edited; kill -TERM $PPID; while kill -0 $PPID 2>&-; do sleep 0.1; done; :"#;
     expect(&format!("EDITOR='{interrupt}' pontoon config edit"), 130, &[])?;
     expect(r#"grep pontoon-edit- edited && ! test -e "$(cat edited)""#, 0, &[])?;
