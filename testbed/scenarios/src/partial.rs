@@ -163,6 +163,7 @@ fn blocked_join(env: &TestEnv) -> Result {
         let before = committed()?;
         std::thread::sleep(Duration::from_secs(2));
         ensure!(committed()? - before < 5, "the blocked join keeps the log busy");
+        ensure!(cluster.node(edge).get("/readyz")?.0 == 503, "{edge} is ready");
         fixture.ping()?;
         cluster.fabric.heal()?;
         cluster.node(edge).cli_ok(&join)?;

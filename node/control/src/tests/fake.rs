@@ -47,7 +47,7 @@ impl Backend for Fake {
             Call::Terminate { sa } | Call::Rekey { sa } => reply(act_on(sa)),
             Call::Wait { condition, timeout_ms } => route(self, call::Wait { condition, timeout_ms }),
             Call::ConfigShow { revision } => route(self, call::ConfigShow { revision }),
-            Call::ConfigDiff { source, has_base } => route(self, call::ConfigDiff { source, has_base }),
+            Call::ConfigDiff { source, exact } => route(self, call::ConfigDiff { source, exact }),
             Call::ConfigRollback { revision } => route(self, call::ConfigRollback { revision }),
             Call::ConfigApply { source, comment, if_revision, exact } => {
                 route(self, call::ConfigApply { source, comment, if_revision, exact })

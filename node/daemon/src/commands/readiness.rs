@@ -93,6 +93,9 @@ impl Daemon {
         if !cluster.is_started() {
             return Ready::No("the node has not finished starting".into());
         }
+        if self.peer_monitor.is_unproven_learner(&cluster) {
+            return Ready::No("the node's links to the voters are not proven".into());
+        }
         if served < owned {
             return Ready::No(format!("segments served: {served} of {owned}"));
         }

@@ -122,6 +122,12 @@ impl PeerMonitor {
         self.0.judgement.load_full()
     }
 
+    /// Returns whether this node has no vote, and its links are not proven. It would lose the packets that it relays, and
+    /// no takeover would follow.
+    pub fn is_unproven_learner(&self, cluster: &Cluster) -> bool {
+        !self.judgement().is_connected && !cluster.status().voters.contains(&cluster.node())
+    }
+
     /// Called by the mesh thread.
     pub fn set_judgement(&self, judgement: Judgement) {
         if **self.0.judgement.load() != judgement {

@@ -65,6 +65,9 @@ fn issue_and_renew(env: &TestEnv) -> Result {
         probe.wait_for(Instant::now(), 20, TIMEOUT)?;
     }
     ensure!(sh("cat bob/files/gw.pem")? != sh("cat carol/files/gw.pem")?, "the certificate was not renewed");
+    let base = &cluster.node(other).json(&["status"])?["config_revision"];
+    let output = sh(&format!("pontoon config apply bob/gateway.toml --base {base}"))?;
+    ensure!(output.contains("is older than the certificate in force"), "{output}");
     losses.finish(env, cluster, vec![probe])?;
     expect_same_sas(client, &before)
 }

@@ -165,5 +165,6 @@ fn has_lease(world: &World, host: Host) -> bool {
 /// Stands for `/readyz`, of which the simulation runs only some checks.
 fn is_ready(world: &World, host: Host) -> bool {
     let member = world.hosts[host].member();
+    let member = member.filter(|it| !it.node.peer_monitor.is_unproven_learner(&it.cluster));
     member.is_some_and(|it| it.node.observe.unready(None).is_none()) && has_lease(world, host)
 }
