@@ -13,9 +13,7 @@ use ipsec::policy::Gateway;
 use node_config::crl_cache::{CachedCrl, CrlCache};
 use node_config::path_rules::{refused_by_cas, tolerated_peers};
 use node_config::url::TEXT_LEN_MAX;
-use node_observe::HealthCode::{
-    self, OcspUnavailable, RevocationsEnding, RevocationsMissing, RevocationsPostdated,
-};
+use node_observe::HealthCode;
 use node_pki::record::format_time;
 
 use super::Shared;
@@ -49,7 +47,9 @@ pub(super) fn check(shared: &Shared, gateway: &Gateway, now_s: i64) {
     for authority in needed_cas(&sources, gateway).values() {
         authority.examine(&sources, shared.cache(), now_s, &mut found);
     }
-    for code in [OcspUnavailable, RevocationsMissing, RevocationsEnding, RevocationsPostdated] {
+    let of_crls =
+        [HealthCode::RevocationsMissing, HealthCode::RevocationsEnding, HealthCode::RevocationsPostdated];
+    for code in [HealthCode::OcspUnavailable].into_iter().chain(of_crls) {
         let messages = found.remove(&code).unwrap_or_default();
         observe.check(code, !messages.is_empty(), || Vec::from_iter(messages).join("; "));
     }
@@ -104,7 +104,10 @@ impl Authority<'_> {
         let lists = Vec::from_iter(signers.iter().flat_map(|signer| gateway.revocations.lists_of(*signer)));
         for list in lists.iter().filter(|list| list.is_postdated(now_s)) {
             let date = format_time(list.this_update);
-            report(RevocationsPostdated, format!("a CRL of {name} is dated {date}, which is in the future"));
+            report(
+                HealthCode::RevocationsPostdated,
+                format!("a CRL of {name} is dated {date}, which is in the future"),
+            );
         }
 
         let responders = Vec::from_iter(sources.responders(IssuerId::of(self.ca)));
@@ -139,7 +142,7 @@ impl Authority<'_> {
                 < list.next_update - list.this_update
             {
                 let text = format!("the CRL of {name} expires on {end}, and no newer one is available");
-                report(RevocationsEnding, text);
+                report(HealthCode::RevocationsEnding, text);
             }
         }
         if missing.is_empty() && !has_responder && self.refuses_without_crl() {
@@ -149,9 +152,12 @@ impl Authority<'_> {
             ));
         }
         if lists.is_empty() || !missing.is_empty() {
-            missing.into_iter().chain(failures.clone()).for_each(|text| report(RevocationsMissing, text));
+            missing
+                .into_iter()
+                .chain(failures.clone())
+                .for_each(|text| report(HealthCode::RevocationsMissing, text));
         }
-        failures.into_iter().for_each(|text| report(OcspUnavailable, text));
+        failures.into_iter().for_each(|text| report(HealthCode::OcspUnavailable, text));
     }
 
     /// Returns a message for each failed URL that neither a working one nor a file replaces. `lists` are the CRLs in

@@ -101,7 +101,7 @@ impl ClusterCongestion {
     /// responded: a full queue delays every probe, and a busy host only some.
     pub fn round(
         &mut self,
-        has_loss: [bool; 2],
+        (has_loss, has_more_loss): ([bool; 2], [bool; 2]),
         round_trips_ms: &BTreeMap<NodeId, u64>,
         traffic: impl Fn() -> Option<[u64; 2]>,
     ) -> bool {
@@ -127,7 +127,8 @@ impl ClusterCongestion {
         });
         let read = read.into_inner().flatten();
         self.measure_rate(read);
-        let has_risen = [0, 1].map(|at| self.onsets[at].round(has_loss[at], read.map(|bytes| bytes[at])));
+        let has_risen =
+            [0, 1].map(|at| self.onsets[at].round(has_more_loss[at], read.map(|bytes| bytes[at])));
         let is_queue = |us: u64| {
             let is_too_short = |rate: u64| rate.saturating_mul(us) < QUEUE_BYTES_MIN * self.round_us;
             let is_route = self.rate.is_some_and(is_too_short);
@@ -167,10 +168,10 @@ mod tests {
         ] {
             let mut congestion = ClusterCongestion::new(Duration::from_millis(200));
             for _ in 0..FIRST_ROUNDS {
-                congestion.round([false; 2], &[(near, 1), (far, 25)].into(), || None);
+                congestion.round(([false; 2], [false; 2]), &[(near, 1), (far, 25)].into(), || None);
             }
             let rounds = (0..5).map(|round| {
-                congestion.round(has_loss, &[round_trip].into(), || Some([round * received, 0]))
+                congestion.round((has_loss, [false; 2]), &[round_trip].into(), || Some([round * received, 0]))
             });
             assert_eq!(Vec::from_iter(rounds)[4], expected, "{what}");
         }
@@ -180,7 +181,8 @@ mod tests {
     fn long_round_trip_of_a_starting_node_is_a_queue_only_at_first() {
         for (ms, expected) in [(140, FIRST_ROUNDS), (1, 0)] {
             let mut congestion = ClusterCongestion::default();
-            let is_saturated = |_: &u64| congestion.round([true, false], &[(NodeId(1), ms)].into(), || None);
+            let is_saturated =
+                |_: &u64| congestion.round(([true, false], [false; 2]), &[(NodeId(1), ms)].into(), || None);
             assert_eq!((0..100).filter(is_saturated).count() as u64, expected, "{ms} ms");
         }
     }
@@ -188,8 +190,12 @@ mod tests {
     #[test]
     fn peer_that_joins_hides_no_full_queue() {
         let mut congestion = ClusterCongestion::default();
-        congestion.round([false; 2], &[(NodeId(1), 1)].into(), || None);
-        assert!(congestion.round([true; 2], &[(NodeId(1), 20), (NodeId(2), 20)].into(), || None));
+        congestion.round(([false; 2], [false; 2]), &[(NodeId(1), 1)].into(), || None);
+        assert!(congestion.round(
+            ([true; 2], [false; 2]),
+            &[(NodeId(1), 20), (NodeId(2), 20)].into(),
+            || None
+        ));
     }
 
     #[test]

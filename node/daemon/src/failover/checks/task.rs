@@ -150,7 +150,8 @@ impl Checks {
 
     async fn round(&mut self) {
         self.round += 1;
-        let has_loss = self.ctx.monitor.judgement().loses_on_all_links;
+        let judgement = self.ctx.monitor.judgement();
+        let has_loss = (judgement.loses_on_all_links, judgement.loses_more_on_all_links);
         let round_trips = self.ctx.monitor.take_shortest_round_trips();
         let traffic = || self.network.cluster_traffic();
         self.ctx

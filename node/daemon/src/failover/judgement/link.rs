@@ -22,11 +22,11 @@ const LARGE_LOST: u32 = 3;
 /// A link with more losses than one burst counts for, among all the probes that are remembered, is not clean.
 const BURST_LOSSES: u32 = 2;
 
-/// With more than this many, or one in 24, it is not clearly better than a lossy link.
-const FEW_LOSSES: u32 = 5;
-
-/// A new link is neither, until this many probes have arrived without a loss, or enough for `LOSSY` have been sent.
+/// Neither is a new link, until this many probes have arrived without a loss, or enough for `LOSSY` have been sent.
 const FIRST_PROBES: u32 = 20;
+
+/// A link with more losses among those probes, one in 24, is not clearly better than a lossy one.
+const FEW_LOSSES: u32 = 5;
 
 /// The large probes that must arrive in a row to disprove their loss. Time cannot, because the peer may send few of them.
 const LARGE_IN_A_ROW: u32 = 48;
@@ -166,7 +166,8 @@ impl Link {
             | Symptoms::LARGE_UDP_IN.when(loses_large || loses_all_large)
             | Symptoms::LOSS_IN.when(is_lossy)
             | Symptoms::SOME_LOSS_IN.when(!is_measured || losses.count_ones() > BURST_LOSSES || large != 0)
-            | Symptoms::MORE_LOSS_IN.when(!is_measured || losses.count_ones() > FEW_LOSSES)
+            | Symptoms::MORE_LOSS_IN
+                .when(losses.count_ones() > FEW_LOSSES || large.count_ones() >= LARGE_LOST)
     }
 }
 
@@ -189,22 +190,22 @@ mod tests {
         use Symptoms as S;
         type Arrives = fn(u64) -> Option<u64>;
         let more = S::SOME_LOSS_IN | S::MORE_LOSS_IN;
-        let (lossy, large) = (S::LOSS_IN | more, S::LARGE_UDP_IN | S::SOME_LOSS_IN);
+        let (lossy, large) = (S::LOSS_IN | more, S::LARGE_UDP_IN | more);
         let burst: Arrives = |round| (!(160..185).contains(&round)).then_some(round);
         // The small probes, the large ones, and the symptoms without and with saturation.
         let cases: [(&str, Arrives, Arrives, [Symptoms; 2]); 13] = [
             ("all arrive", Some, Some, [S::NONE; 2]),
             ("out of order", |round| Some(round ^ 3), Some, [S::NONE; 2]),
             ("a burst", burst, burst, [S::NONE; 2]),
-            ("a burst of large ones", Some, burst, [S::SOME_LOSS_IN; 2]),
+            ("a burst of large ones", Some, burst, [more; 2]),
             ("one in 30", |round| (round % 30 != 0).then_some(round), Some, [S::SOME_LOSS_IN; 2]),
             ("one in 20", |round| (round % 20 != 0).then_some(round), Some, [more; 2]),
             ("one in 4", |round| (round % 4 != 0).then_some(round), Some, [lossy, more]),
             ("29 in 30", |round| (round % 30 == 0).then_some(round), Some, [lossy, more]),
-            ("one large in 4", Some, |round| (round % 16 != 0).then_some(round), [large, S::SOME_LOSS_IN]),
-            ("the last large ones", Some, |round| (round < 120).then_some(round), [large, S::SOME_LOSS_IN]),
+            ("one large in 4", Some, |round| (round % 16 != 0).then_some(round), [large, more]),
+            ("the last large ones", Some, |round| (round < 120).then_some(round), [large, more]),
             ("no large ones", Some, |_| None, [large; 2]),
-            ("nor one in 20", |round| (round % 20 != 1).then_some(round), |_| None, [large | more, more]),
+            ("nor one in 20", |round| (round % 20 != 1).then_some(round), |_| None, [large, more]),
             ("none any more", |round| (round < 150).then_some(round), Some, [S::UDP_IN; 2]),
         ];
         for (what, small, large, expected) in cases {

@@ -69,6 +69,8 @@ pub struct Judgement {
     pub own: Symptoms,
     /// All of its links lose probes: inbound, and outbound. So they do if its device is saturated.
     pub loses_on_all_links: [bool; 2],
+    /// The same for more than the slight loss that some networks always have.
+    pub loses_more_on_all_links: [bool; 2],
     /// That device has been saturated for a while.
     pub is_saturated: bool,
     /// What it finds wrong with the links to running peers, once it has lasted.
@@ -339,8 +341,9 @@ impl Judge {
         judgement.is_saturated = self.saturation.proven_at.is_some();
         judgement.own = Symptoms(self.report.symptoms);
         let heard = || self.peers.values().filter(|peer| peer.report(self.round).is_some());
-        judgement.loses_on_all_links = [Symptoms::SOME_LOSS_IN, Symptoms::SOME_LOSS_OUT]
-            .map(|loss| heard().next().is_some() && heard().all(|peer| peer.symptoms().any(loss)));
+        let on_all = |loss| heard().next().is_some() && heard().all(|peer| peer.symptoms().any(loss));
+        judgement.loses_on_all_links = [Symptoms::SOME_LOSS_IN, Symptoms::SOME_LOSS_OUT].map(on_all);
+        judgement.loses_more_on_all_links = [Symptoms::MORE_LOSS_IN, Symptoms::MORE_LOSS_OUT].map(on_all);
 
         // A node sends no probes while it is down or starting.
         let reports: Vec<&NodeReport> = self.peers.values().filter_map(|it| it.report(self.round)).collect();

@@ -36,7 +36,7 @@ impl Symptoms {
     /// The link loses a little, or is too new to tell. This is no fault, but it does not prove that another link is worse.
     pub const SOME_LOSS_IN: Symptoms = Symptoms(1 << 18);
     pub const SOME_LOSS_OUT: Symptoms = Symptoms(1 << 19);
-    /// The same, if it loses more than a third of what makes it lossy.
+    /// It loses more than a little, also if a saturated device excuses that.
     pub const MORE_LOSS_IN: Symptoms = Symptoms(1 << 20);
     pub const MORE_LOSS_OUT: Symptoms = Symptoms(1 << 21);
 

@@ -174,6 +174,7 @@ fn lossy_node_is_found_beside_slight_loss_and_stays_faulty_beside_more() {
         Vec::from_iter(judges.run(3 * ROUNDS, &defects).remove(&A).unwrap().faulty.into_keys())
     };
     let lossy = [Loss(C, A, 3), Loss(C, B, 3)];
+    assert_eq!(faulty(20, &[]), []);
     assert_eq!(faulty(20, &lossy), [], "no majority is clearly better");
     assert_eq!(faulty(31, &lossy), [C]);
     assert_eq!(faulty(20, &lossy), [C]);
