@@ -61,6 +61,14 @@ pub fn around_apply<T>(
         ));
     }
     let Some(dir) = dir.as_deref() else { return apply() };
+    let is_new = Directory::issuer(dir).is_some_and(|id| !has_ca(&known, &hex::encode(id.0)));
+    if is_new && files::exists(&dir.join(IN_CLUSTER)) {
+        context.out.warn(&format!(
+            "warning: an earlier cluster had the records of the CA in {}, and what it issued or revoked is unknown here; \
+             restore its backup, or check `pontoon pki list` and revoke again",
+            dir.display()
+        ));
+    }
     // This keeps `pki issue` out of the directory.
     let _lock: Option<File> =
         (has_records || Directory::has_ca(dir)).then(|| directory::lock(dir)).transpose()?;

@@ -70,8 +70,7 @@ pub struct Source {
 impl Purpose {
     /// A user can log in under any name of a certificate. A renewal replaces the files of the first one, so only that counts.
     fn concerns(self, record: &IssuedCertificate, name: &str) -> bool {
-        let further =
-            record.alternative_names.iter().filter(|_| self != Purpose::Issue && !record.is_gateway);
+        let further = record.alternative_names.iter().filter(|_| self != Purpose::Issue);
         [&record.name].into_iter().chain(further).any(|it| it.eq_ignore_ascii_case(name))
     }
 }
@@ -104,6 +103,16 @@ impl Store {
                 if directory.cluster.is_some() && context.call(call::Status)?.cluster != directory.cluster {
                     let cause = UserError::failed("this node is not a member of that cluster");
                     return Err(handover::needs_cluster(&directory, cause));
+                }
+                let is_other = |it: &IssuedCertificate| {
+                    hex::encode(it.issuer) != issuer && it.revoked_at.is_none() && it.expires_at >= now_s()
+                };
+                let mut recorded = known.certificates.iter().filter_map(|it| record::from_json(it).ok());
+                if purpose != Purpose::Issue && recorded.any(|it| is_other(&it) && is_wanted(&it)) {
+                    context.out.warn(&format!(
+                        "warning: this omits valid certificates that the cluster has from another CA; for those, run \
+                         the command without --dir and not beside ./{DEFAULT_DIR}"
+                    ));
                 }
                 // Earlier releases did not mark a handover.
                 let is_shared = directory.cluster.is_some() || handover::has_ca(&known, &issuer);
