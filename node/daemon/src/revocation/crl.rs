@@ -66,7 +66,7 @@ pub(super) fn settle(shared: &Shared, waiting: &mut Vec<Request>) {
         let mut is_promising = false;
         for url in needed_urls(shared, &request.missing) {
             let Some(row) = sources.crl(&url) else { continue };
-            row.requests.is_only_source |= request.missing.certificate.ocsp_urls.is_empty();
+            row.requests.needed_by = Some(request.missing.link());
             is_promising |= demand(&mut row.requests);
         }
         is_promising && !request.settled.is_closed()

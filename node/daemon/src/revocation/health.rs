@@ -117,12 +117,13 @@ impl Authority<'_> {
         let mut working = responders.iter().map(|(_, row)| row).filter(|row| row.requests.failure.is_none());
         // A login asks only the responders of its certificate.
         let has_answer = working.clone().any(|row| row.requests.answered_at.is_some());
-        let needed = responders.iter().filter(|(_, row)| row.requests.is_only_source || !has_answer);
+        let needed = responders.iter().filter(|(_, row)| row.requests.needed_by.is_some() || !has_answer);
         let failures = Vec::from_iter(needed.filter_map(describe));
         let has_responder = !responders.is_empty() && failures.is_empty();
         // Some certificates may name only a CRL, so a responder that others name does not replace one that is in use.
-        let uses_crl = !lists.is_empty() || self.urls.iter().any(|(_, row)| row.requests.is_only_source);
-        if has_responder && !self.has_crl_key && (!uses_crl || working.any(|row| row.is_configured)) {
+        let uses_crl = self.urls.iter().any(|(_, row)| row.requests.needed_by.is_some())
+            || !lists.is_empty() && !working.any(|row| row.is_configured);
+        if has_responder && !self.has_crl_key && !uses_crl {
             return;
         }
         let mut missing = self.failed_urls(&signers, &lists, cache);

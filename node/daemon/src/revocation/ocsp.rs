@@ -94,10 +94,11 @@ pub(super) fn record(shared: &Shared, link: &PathLink, answer: Option<OcspStatus
         shared.updated.notify_one();
     }
     for (key, Source { requests, of, .. }) in &mut shared.sources.lock().rows {
-        if requests.failure.as_ref().is_some_and(|failure| failure.question.as_ref() == Some(link)) {
-            requests.is_only_source = answer.is_none();
-        } else if matches!(key, Key::Crl(_)) && answer.is_none() {
-            requests.is_only_source |= of.certificates.iter().any(|ca| IssuerId::of(ca) == link.issuer);
+        let is_asked = requests.failure.as_ref().is_some_and(|it| it.question.as_ref() == Some(link));
+        let is_crl =
+            matches!(key, Key::Crl(_)) && of.certificates.iter().any(|ca| IssuerId::of(ca) == link.issuer);
+        if is_asked || requests.needed_by.as_ref() == Some(link) || is_crl && answer.is_none() {
+            requests.needed_by = answer.is_none().then(|| link.clone());
         }
     }
 }

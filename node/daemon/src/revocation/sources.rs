@@ -64,8 +64,8 @@ pub(super) struct Requests {
     pub failure: Option<Failure>,
     pub answered_at: Option<Instant>,
     reported_at: Option<Instant>,
-    /// Whether a certificate has needed this CRL and has no responder that answers, or has got no status when this responder failed.
-    pub is_only_source: bool,
+    /// The last certificate that has needed this CRL, or has got no status when this responder failed, until it gets one.
+    pub needed_by: Option<PathLink>,
     /// The validators of the last CRL. This and the remaining fields are for downloads only.
     pub version: Validators,
     pub started_at: Option<Instant>,
@@ -156,7 +156,9 @@ impl Sources {
     /// Makes every source due.
     pub fn reset(&mut self) {
         let now = Instant::now();
-        for Source { requests, .. } in self.rows.values_mut() {
+        for (key, Source { requests, .. }) in &mut self.rows {
+            // A new responder may stand in. The tunnels are checked again.
+            requests.needed_by.take_if(|_| matches!(key, Key::Crl(_)));
             requests.reset_at = Some(now);
             requests.next = now;
             requests.backoff = PAUSE;
@@ -164,9 +166,7 @@ impl Sources {
             requests.version = Validators::default();
             // A download in progress may have begun before the CRL that the administrator expects was published.
             requests.is_demanded |= requests.started_at.is_some();
-            if let Some(failure) = &mut requests.failure {
-                failure.skipped_until = None;
-            }
+            requests.failure.iter_mut().for_each(|failure| failure.skipped_until = None);
         }
     }
 
@@ -247,7 +247,7 @@ impl Requests {
             started_at: None,
             finished_at: None,
             is_demanded: false,
-            is_only_source: false,
+            needed_by: None,
         }
     }
 

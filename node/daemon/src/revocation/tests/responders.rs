@@ -102,6 +102,9 @@ async fn learned_responder_hides_no_needed_or_expired_crl() {
     assert_eq!(updater.health(), "");
     record(&updater.shared, &link(&root), None);
     assert!(updater.health().contains(url), "a tunnel gets no status from the responder");
+    let good = OcspStatus { is_revoked: false, this_update: 0, next_update: 1, has_configured_signer: false };
+    record(&updater.shared, &link(&root), Some(good));
+    assert_eq!(updater.health(), "", "the responder answers again");
     updater.put_file(&root, &root.revoke(&[], (1_000, 2_000)));
     assert!(updater.health().contains("expired on"));
 }
