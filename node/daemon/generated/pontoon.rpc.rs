@@ -794,6 +794,8 @@ pub struct NodeReport {
     pub is_saturated: bool,
     #[prost(bool, tag = "9")]
     pub serves_nothing: bool,
+    #[prost(bool, tag = "10")]
+    pub needs_no_relay: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoutedIndex {

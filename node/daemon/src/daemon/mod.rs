@@ -192,6 +192,7 @@ async fn run_daemon(
             rpc: daemon.rpc.clone(),
             worker: daemon.worker.clone(),
             observe,
+            monitor: daemon.peer_monitor.clone(),
             ports: steering.forwarding_ports(),
             keepalive: daemon.forwarding.clone(),
         };

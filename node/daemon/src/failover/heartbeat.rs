@@ -218,6 +218,7 @@ impl<G: ClusterSource> Heartbeat<G> {
             is_available: !is_stopping && !self.is_isolated(now),
             serves: lease.holds(now) && takeover::serves(state, *me),
             is_saturated: monitor.is_saturated(),
+            needs_no_relay: monitor.needs_no_relay(),
             growth_ms: self.length.report().growth_ms,
         });
         if judgement.is_taken_out {

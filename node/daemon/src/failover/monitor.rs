@@ -55,6 +55,8 @@ struct Inner {
     echoes: ArcSwap<BTreeMap<NodeId, Symptoms>>,
     /// See `Observations::is_saturated`.
     saturated: AtomicBool,
+    /// See `Observations::needs_no_relay`.
+    needs_no_relay: AtomicBool,
     /// The shortest round trip to each peer since the network checks last took them. The mesh thread never waits for it.
     shortest_round_trips: parking_lot::Mutex<BTreeMap<NodeId, u64>>,
     /// A fence grant keeps other nodes from acknowledging this node.
@@ -147,9 +149,19 @@ impl PeerMonitor {
         let has_own_addresses = state.members().has_own_addresses(node);
         let has_bound_tunnels = if has_own_addresses { state.sas().count(owned()).ike > 0 } else { has_nat };
         let is_holder = owned().any(|segment| segment == Segment(0));
-        let may_carry_traffic = has_own_addresses && has_nat || !fault.symptoms.stop_the_relay(is_holder);
+        let needs_relay = fault.needs_relay && !(has_own_addresses && has_nat);
+        let may_carry_traffic = !needs_relay || !fault.symptoms.stop_the_relay(is_holder);
         let is_draining = state.members().get(node).is_some_and(|member| member.draining != Draining::No);
         !(has_bound_tunnels && may_carry_traffic && fault.may_keep_tunnels) || is_draining
+    }
+
+    pub fn needs_no_relay(&self) -> bool {
+        self.0.needs_no_relay.load(Ordering::Relaxed)
+    }
+
+    /// Called by the thread that configures the kernel's forwarding.
+    pub fn set_needs_no_relay(&self, needs_none: bool) {
+        self.0.needs_no_relay.store(needs_none, Ordering::Relaxed);
     }
 
     pub fn is_saturated(&self) -> bool {

@@ -153,6 +153,7 @@ mod tests {
             peers,
             is_saturated: true,
             serves_nothing: false,
+            needs_no_relay: false,
         };
         let reporting = Probe { takes_reports: true, has_large: true, report: Some(report), ..probe.clone() };
         assert_eq!(Probe::decode(&golden::same("mesh/probe.v6.bin", &reporting.encode())), Some(reporting));

@@ -35,6 +35,7 @@ use tokio::task::JoinSet;
 use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
+use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement::running_owner;
 use crate::proto::MacAddresses;
 use crate::runtime::notifications::next_applied;
@@ -62,6 +63,7 @@ pub struct ForwardingContext {
     pub gateway: CurrentGateway,
     pub worker: DatapathHandle,
     pub observe: Observe,
+    pub monitor: PeerMonitor,
     pub ports: PortWatch,
     pub keepalive: Keepalive,
 }
@@ -368,6 +370,13 @@ impl Forwarding {
         for side in Ingress::ALL {
             observe.metrics().kernel_forwarding_peers(side.name(), self.peers.proven(side).len());
         }
+        let owners = state.members().gateways().map(|it| it.id);
+        let mut owners =
+            owners.filter(|it| *it != self.cluster.node() && state.segments().owned_by(*it).next().is_some());
+        let proven = Vec::from_iter(self.forwarder.ports().iter().map(|(side, _)| self.peers.proven(side)));
+        let is_reached =
+            |node: NodeId| !proven.is_empty() && proven.iter().all(|nodes| nodes.contains_key(&node));
+        self.context.monitor.set_needs_no_relay(self.failure.is_none() && owners.all(is_reached));
         // In mode `external` the nodes need not share a link.
         for (side, port) in self.forwarder.ports().iter().filter(|(_, port)| port.mode == Mode::Announce) {
             for member in self.peers.blocked(side).filter_map(|node| state.members().get(node)) {

@@ -94,6 +94,7 @@ pub struct Fault {
     pub is_due: bool,
     /// The node still holds its lease, and the fault has not lasted for `PATIENCE_MS`.
     pub may_keep_tunnels: bool,
+    pub needs_relay: bool,
 }
 
 /// The inputs of one heartbeat round.
@@ -112,6 +113,8 @@ pub struct Observations<'a> {
     pub serves: bool,
     /// This node's device is saturated.
     pub is_saturated: bool,
+    /// The kernel forwards to all other gateways.
+    pub needs_no_relay: bool,
     /// The time by which this node's lease exceeds the profile's.
     pub growth_ms: u64,
 }
@@ -257,6 +260,7 @@ impl Judge {
             symptoms: self.log.on_round(&log, of_leader.and_then(|peer| peer.report(round))).0,
             peers: entries,
             is_saturated: seen.is_saturated,
+            needs_no_relay: seen.needs_no_relay,
             serves_nothing: round - self.served_at >= SYMPTOM_ROUNDS,
         };
         leader
@@ -306,8 +310,11 @@ impl Judge {
                 let report = peer.map_or(Some(&self.report), |peer| peer.report(self.round));
                 let serves = report.is_none_or(|report| !report.serves_nothing);
                 let may_keep_tunnels = serves && (self.round - proven_at) * self.round_ms < PATIENCE_MS;
+                let needs_relay = report.is_none_or(|report| !report.needs_no_relay);
                 let Blame { observer, symptoms, .. } = *blame;
-                judgement.faulty.insert(node, Fault { observer, symptoms, is_due, may_keep_tunnels });
+                judgement
+                    .faulty
+                    .insert(node, Fault { observer, symptoms, is_due, may_keep_tunnels, needs_relay });
             }
         }
         self.blames.retain(|node, blame| blame.finding.level > 0 && seen.members.get(*node).is_some());

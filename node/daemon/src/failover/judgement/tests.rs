@@ -119,6 +119,7 @@ impl Judges {
                 is_available: true,
                 serves: has(Serving(me)),
                 is_saturated: has(Saturated(me)),
+                needs_no_relay: false,
                 growth_ms: 0,
             };
             (me, judge.on_round(seen))
