@@ -57,7 +57,7 @@ impl Scope {
 
     /// Returns whether it can cover a certificate whose only distribution point is `url`.
     pub fn covers_point(&self, url: &str) -> bool {
-        self.names.is_empty() || self.has_url(url)
+        !self.cas_only && (self.names.is_empty() || self.has_url(url))
     }
 
     pub fn has_url(&self, url: &str) -> bool {

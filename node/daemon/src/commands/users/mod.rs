@@ -247,7 +247,7 @@ fn notices(
     if user.is_none_or(|user| user.end().is_some()) {
         notices.extend(other_ways_in(gateway, name));
     }
-    if user.is_none_or(|user| !user.is_active(now)) {
+    if user.is_none_or(|user| user.end().is_some()) {
         let others = state.records_of_peer(&identity).filter(|record| record.phase == Phase::Established);
         let others: Vec<_> = others.filter(|record| state.certificates().of_sa(record).is_none()).collect();
         let own = gateway.issuing_ca.as_ref().map(|ca| ca.id);
@@ -263,7 +263,11 @@ fn notices(
                 "{name} still has {tunnels} with other credentials:  pontoon terminate --peer {peer}"
             ));
         }
-    } else if !connections.admit(name) && state.certificates().of_user(name).next().is_none() {
+    }
+    if user.is_some_and(|user| user.is_active(now))
+        && !connections.admit(name)
+        && state.certificates().of_user(name).next().is_none()
+    {
         notices.push(format!("no connection with auth = \"eap-mschapv2\" admits {name} yet"));
     }
     notices
