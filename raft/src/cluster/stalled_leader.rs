@@ -86,7 +86,7 @@ pub async fn run(node: Weak<Inner>) {
                 watch = Watch::default();
                 continue;
             }
-            tracing::warn!(%leader, "the leader commits nothing, and its entries do not arrive: ignoring it");
+            tracing::warn!(%leader, "the leader's entries do not arrive: ignoring it");
         }
         node.raft.ignore_leader(ignored);
     }

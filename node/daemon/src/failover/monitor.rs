@@ -148,7 +148,7 @@ impl PeerMonitor {
         let has_nat = owned().any(|segment| self.0.pinned.borrow().contains(&segment));
         let has_own_addresses = state.members().has_own_addresses(node);
         let has_bound_tunnels = if has_own_addresses { state.sas().count(owned()).ike > 0 } else { has_nat };
-        let is_holder = owned().any(|segment| segment == Segment(0));
+        let is_holder = !has_own_addresses && owned().any(|segment| segment == Segment(0));
         let needs_relay = fault.needs_relay && !(has_own_addresses && has_nat);
         let may_carry_traffic = !needs_relay || !fault.symptoms.stop_the_relay(is_holder);
         let is_draining = state.members().get(node).is_some_and(|member| member.draining != Draining::No);

@@ -11,8 +11,9 @@ use super::congestion::{RATE_MIN, SAMPLE_ROUNDS};
 const RISE_PERCENT: u64 = 130;
 const MEMORY_ROUNDS: usize = 150;
 
-/// The share of the rate of the last saturation from which a loss needs no rise.
+/// The share of the rate of the last saturation from which a loss needs no rise, and that which disproves it without loss.
 const FULL_PERCENT: u64 = 80;
+const DISPROOF_PERCENT: u64 = 95;
 
 /// The rounds by which a rise may precede the report of its loss, or follow it. A later rise does not excuse a fault.
 const ONSET_ROUNDS: usize = 10;
@@ -53,10 +54,10 @@ impl Onset {
         let late = std::mem::take(&mut self.lossless_rounds).min(ONSET_ROUNDS);
         self.lossless.truncate(self.lossless.len() - late);
         let peak = self.lossless.iter().copied().max().unwrap_or(0);
-        let risen = |rate: u64| rate / 100 * RISE_PERCENT;
-        // A link that has carried much more since then was not full.
-        let full = self.full_rate.filter(|full| peak < risen(*full)).map(|full| full / 100 * FULL_PERCENT);
-        let is_full = self.rate >= risen(peak).min(full.unwrap_or(u64::MAX)).max(RATE_MIN);
+        // A link that has carried that rate without loss since then was not full.
+        let full = self.full_rate.filter(|full| peak < full / 100 * DISPROOF_PERCENT);
+        let limit = (peak / 100 * RISE_PERCENT).min(full.map_or(u64::MAX, |full| full / 100 * FULL_PERCENT));
+        let is_full = self.rate >= limit.max(RATE_MIN);
         let is_explained = is_full && self.unexplained_rounds <= ONSET_ROUNDS;
         self.explained_rate = self.explained_rate.max(is_explained.then_some(self.rate));
         self.unexplained_rounds = if is_explained { 0 } else { self.unexplained_rounds + 1 };
@@ -111,7 +112,7 @@ mod tests {
 
     #[test]
     fn rate_that_has_filled_the_link_explains_a_later_loss() {
-        for (later_rate, expected) in [(9, true), (5, false), (20, false)] {
+        for (later_rate, expected) in [(9, true), (5, false), (10, false)] {
             let (mut onset, mut sent) = (Onset::default(), 0);
             let mut run = |rate: u64, has_loss| {
                 let round = |_| {

@@ -66,7 +66,12 @@ impl Evidence<'_> {
             let is_in_reach = |node| {
                 self.leader.is_none_or(|leader| !self.of(leader, node).any(standard) || leader == node)
             };
-            let best = candidates.clone().max_by_key(|&node| {
+            candidates.clone().next()?;
+            // A little loss keeps the leader from proving a fault of others, but is no reason for an election.
+            let tolerant =
+                for_majority.only(Symptoms::FAULTS) | Symptoms::MORE_LOSS.when(standard.any(Symptoms::LOSS));
+            let leader = self.leader.filter(|leader| self.can_lead(*leader, tolerant));
+            let best = candidates.clone().chain(leader).max_by_key(|&node| {
                 let capacity = self.capacity(node, standard);
                 (capacity > 0, is_in_reach(node), capacity, Some(node) == self.leader, Reverse(node))
             })?;

@@ -162,12 +162,14 @@ impl Link {
             besides_longest_run(large & counted, LARGE_ROUNDS) >= LARGE_LOST + losses.count_ones() / 2;
         let loses_all_large =
             self.probes_without_large >= SYMPTOM_ROUNDS && self.large_overdue_by >= Some(REORDERED);
+        // As for the small ones, a short burst does not count.
+        let loses_more_large = besides_longest_run(large, LARGE_ROUNDS) >= LARGE_LOST - 1
+            || u64::from(large.count_ones()) >= SYMPTOM_ROUNDS / LARGE_ROUNDS;
         Symptoms::UDP_OUT.when(!is_recent(self.answered_at, round))
             | Symptoms::LARGE_UDP_IN.when(loses_large || loses_all_large)
             | Symptoms::LOSS_IN.when(is_lossy)
             | Symptoms::SOME_LOSS_IN.when(!is_measured || losses.count_ones() > BURST_LOSSES || large != 0)
-            | Symptoms::MORE_LOSS_IN
-                .when(losses.count_ones() > FEW_LOSSES || large.count_ones() >= LARGE_LOST)
+            | Symptoms::MORE_LOSS_IN.when(losses.count_ones() > FEW_LOSSES || loses_more_large)
     }
 }
 
@@ -197,7 +199,7 @@ mod tests {
             ("all arrive", Some, Some, [S::NONE; 2]),
             ("out of order", |round| Some(round ^ 3), Some, [S::NONE; 2]),
             ("a burst", burst, burst, [S::NONE; 2]),
-            ("a burst of large ones", Some, burst, [more; 2]),
+            ("a burst of large ones", Some, burst, [S::SOME_LOSS_IN; 2]),
             ("one in 30", |round| (round % 30 != 0).then_some(round), Some, [S::SOME_LOSS_IN; 2]),
             ("one in 20", |round| (round % 20 != 0).then_some(round), Some, [more; 2]),
             ("one in 4", |round| (round % 4 != 0).then_some(round), Some, [lossy, more]),

@@ -132,8 +132,9 @@ impl Judges {
 fn only_the_node_that_explains_all_failures_is_faulty() {
     let all_large = [Large(A, B), Large(B, C), Large(C, A)];
     type Case<'a> = (&'a str, bool, &'a [Defect], &'a [NodeId], Option<NodeId>);
-    let cases: [Case<'_>; 14] = [
+    let cases: [Case<'_>; 15] = [
         ("no fault", false, &[], &[], None),
+        ("slight loss on the leader's links", false, &[Loss(A, B, 31), Loss(A, C, 31)], &[], None),
         ("a follower's disk", false, &[Disk(B)], &[B], None),
         ("the leader's disk", false, &[Disk(A)], &[], None),
         ("the disks of a majority", false, &[Disk(A), Disk(B)], &[], None),
