@@ -63,13 +63,16 @@ pub async fn run(node: Weak<Inner>) {
     let Some(timing) = node.upgrade().map(|node| node.timing) else { return };
     let limit = timing.lag_max().div_duration_f32(timing.idle_check()) as u32;
     let (mut watch, mut commits) = (Watch::default(), CommitWatch::default());
+    let mut leaderless_checks = u32::MAX;
     loop {
         crate::timing::next_tick(timing.idle_check()).await;
         let Some(node) = node.upgrade() else { return };
         let (status, writes) = (node.raft.status(), node.raft.writes.waiting());
         // A leader that has restarted keeps its term, and with an idle log nothing else shows that it lacks a majority.
         let is_unconfirmed = node.raft.is_leader_unconfirmed(timing.lag_max() / 2);
-        let has_pending = status.leader.is_some() && status.last_log > status.committed;
+        // A leader without a majority gives up and is elected again, which is no progress.
+        leaderless_checks = if status.leader.is_some() { 0 } else { leaderless_checks.saturating_add(1) };
+        let has_pending = leaderless_checks < limit / 4 && status.last_log > status.committed;
         let waiting = (has_pending || is_unconfirmed).then_some(status.committed);
         node.raft.set_commit_stalled(commits.check(waiting, writes) >= limit);
 
