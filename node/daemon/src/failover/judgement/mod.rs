@@ -111,6 +111,8 @@ pub struct Observations<'a> {
     pub is_available: bool,
     /// This node owns segments, and holds its lease.
     pub serves: bool,
+    /// See `Symptoms::HUNG`.
+    pub is_hung: bool,
     /// This node's device is saturated.
     pub is_saturated: bool,
     /// The kernel forwards to all other gateways.
@@ -250,6 +252,7 @@ impl Judge {
         if seen.serves {
             self.served_at = round;
         }
+        let of_log = self.log.on_round(&log, of_leader.and_then(|peer| peer.report(round)));
         self.report = NodeReport {
             term: own.0,
             leader: own.1,
@@ -257,7 +260,7 @@ impl Judge {
             applied: log.applied,
             // The links of a saturated node only seem to work.
             may_lead: log.may_campaign && seen.is_available && !seen.is_saturated,
-            symptoms: self.log.on_round(&log, of_leader.and_then(|peer| peer.report(round))).0,
+            symptoms: (of_log | Symptoms::HUNG.when(seen.is_hung)).0,
             peers: entries,
             is_saturated: seen.is_saturated,
             needs_no_relay: seen.needs_no_relay,

@@ -21,6 +21,8 @@ impl Symptoms {
     pub const DOWN: Symptoms = Symptoms(1 << 4);
     /// TCP to the peer fails, but an older release or a saturated device excuses that. The peer counts for no majority.
     pub const NO_VOTE: Symptoms = Symptoms(1 << 5);
+    /// A thread of the peer hangs, and it has not withdrawn, for example because it does not hear a successor.
+    pub const HUNG: Symptoms = Symptoms(1 << 6);
 
     // The symptoms of a link come in pairs: from the peer to the observer, and from the observer to the peer.
     pub const UDP_IN: Symptoms = Symptoms(1 << 8);
@@ -43,7 +45,8 @@ impl Symptoms {
     const INBOUND: u32 = 0x15_5500;
 
     /// What a node reports of itself.
-    pub const OWN: Symptoms = Self::union(&[Self::DISK, Self::ENTRIES, Self::PROPOSALS, Self::APPLY]);
+    pub const OWN: Symptoms =
+        Self::union(&[Self::DISK, Self::ENTRIES, Self::PROPOSALS, Self::APPLY, Self::HUNG]);
     pub const UDP: Symptoms = Self::union(&[Self::UDP_IN, Self::UDP_OUT]);
     pub const LARGE_UDP: Symptoms = Self::union(&[Self::LARGE_UDP_IN, Self::LARGE_UDP_OUT]);
     pub const TCP: Symptoms =
@@ -121,6 +124,7 @@ impl Symptoms {
         };
         // Heavy loss and a wrong MTU also break connections, so the first finding is the cause.
         let finding = own(Self::DISK, "cannot flush its log (a stalled disk or storage network)")
+            .or_else(|| own(Self::HUNG, "has a thread that hangs"))
             // Datagrams take their keys from a connection.
             .or_else(|| blocked("TCP", Self::TCP_IN).filter(|_| self.any(Self::UDP)))
             .or_else(|| blocked("UDP", Self::UDP_IN))

@@ -25,6 +25,7 @@ enum Defect {
     /// One probe in this many is lost.
     Loss(NodeId, NodeId, u64),
     Disk(NodeId),
+    Hung(NodeId),
     /// The node serves although it has another defect.
     Serving(NodeId),
     /// The node runs an older release.
@@ -32,7 +33,7 @@ enum Defect {
     Saturated(NodeId),
 }
 
-use Defect::{Disk, Large, Loss, Old, Paced, Saturated, Serving, Tcp, Udp};
+use Defect::{Disk, Hung, Large, Loss, Old, Paced, Saturated, Serving, Tcp, Udp};
 
 /// Three voters, of which `A` leads.
 struct Judges {
@@ -118,6 +119,7 @@ impl Judges {
                 down: &ALL.into_iter().filter(|from| has(Udp(*from, me))).collect(),
                 is_available: true,
                 serves: has(Serving(me)),
+                is_hung: has(Hung(me)),
                 is_saturated: has(Saturated(me)),
                 needs_no_relay: false,
                 growth_ms: 0,
@@ -132,8 +134,10 @@ impl Judges {
 fn only_the_node_that_explains_all_failures_is_faulty() {
     let all_large = [Large(A, B), Large(B, C), Large(C, A)];
     type Case<'a> = (&'a str, bool, &'a [Defect], &'a [NodeId], Option<NodeId>);
-    let cases: [Case<'_>; 15] = [
+    let cases: [Case<'_>; 17] = [
         ("no fault", false, &[], &[], None),
+        ("a hung thread", false, &[Hung(C)], &[C], None),
+        ("hung threads of a majority", false, &[Hung(B), Hung(C)], &[], None),
         ("slight loss on the leader's links", false, &[Loss(A, B, 31), Loss(A, C, 31)], &[], None),
         ("a follower's disk", false, &[Disk(B)], &[B], None),
         ("the leader's disk", false, &[Disk(A)], &[], None),
