@@ -159,5 +159,8 @@ pub(super) fn needs_cluster(directory: &Directory, cause: UserError) -> UserErro
     )
     .why(cause.what)
     .hint("run the command on a running node of that cluster, or with --api")
-    .hint(format!("rm {path}/{IN_CLUSTER}   (only if the cluster is gone, or the key has left it for good)"))
+    .hint(format!(
+        "to take the CA offline for good, run `pontoon pki list --dir {path}` on such a node, and then rm {path}/{IN_CLUSTER}"
+    ))
+    .hint(format!("rm {path}/{IN_CLUSTER}   (only if the cluster is gone: what it has issued or revoked may be missing)"))
 }

@@ -94,6 +94,8 @@ impl Store {
             if known.issuer.as_ref() == Some(&issuer) {
                 handover::to_cluster(&directory.records, &known, context)?;
                 handover::mark(&directory.path, context);
+                // The directory outlasts a lost cluster.
+                handover::to_directory(&mut directory, &known)?;
                 same_dir = Some(directory.path);
             } else if known.issuer.is_some() && dir.is_none() {
                 context.out.warn(&format!(
@@ -199,7 +201,15 @@ impl Store {
         self.record_in_cluster(revoked, context)?;
         match &mut self.backing {
             Backing::Directory { directory, .. } => directory.record(revoked, now_s()),
-            Backing::Cluster { .. } => Ok(()),
+            Backing::Cluster { dir, .. } => {
+                let copied = dir.iter().try_for_each(|dir| Directory::open(dir)?.record(revoked, now_s()));
+                if let Err(error) = copied {
+                    context
+                        .out
+                        .warn(&format!("warning: only the cluster has the revocation: {}", error.what));
+                }
+                Ok(())
+            }
         }
     }
 
