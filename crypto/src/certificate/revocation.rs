@@ -164,7 +164,7 @@ impl RevocationList {
     }
 
     /// Returns whether a certificate of this CRL's CA is within the CRL's scope.
-    fn covers(&self, certificate: &Certificate, rules: PathRules) -> bool {
+    pub fn covers(&self, certificate: &Certificate, rules: PathRules) -> bool {
         self.scope.as_ref().is_none_or(|scope| scope.covers(certificate, rules))
     }
 }
@@ -225,7 +225,7 @@ struct CrlTable {
     unchecked: Vec<Arc<Unchecked>>,
     /// Newest first.
     tolerated: Vec<Tolerated>,
-    spare_points: BTreeMap<(IssuerId, Vec<String>), SparePoints>,
+    spare_points: BTreeMap<(IssuerId, bool, Vec<String>), SparePoints>,
     /// The number of changes to `lists`, `cas` and `revoked`.
     changes: u64,
 }

@@ -352,20 +352,15 @@ impl TrustStore {
             let needs_crl = !(*is_good && check.known().any(|it| it.id == issuer.id))
                 && self.revocations.status(link.issuer, certificate, PathRules::Rfc5280, seconds(now))
                     != RevocationStatus::Good;
-            let is_covered =
-                self.revocations.coverage(link.issuer, certificate, seconds(now)) >= Coverage::NoDelta;
-            let needs_base = needs_crl && !is_covered;
+            let needs_base = needs_crl
+                && self.revocations.coverage(link.issuer, certificate, seconds(now)) < Coverage::NoDelta;
             let anchor = IssuerId::of(steps.last()?.issuer);
-            // If a CRL covers the certificate by another of its points, that URL would look like a partition without a CRL.
-            let lists = self.revocations.lists_of(link.issuer);
-            let is_spare = |url: &&String| {
-                !(needs_base && sources.follows_crl_urls)
-                    && (!is_covered || lists.iter().any(|it| it.covers_point(url)))
-            };
+            let is_fetched = needs_base && sources.follows_crl_urls;
             let unasked = certificate.ocsp_urls.iter().filter(|_| !sources.follows_ocsp_urls);
             self.revocations.note_spare_points(super::SparePoints {
-                urls: certificate.http_crl_urls().filter(is_spare).cloned().collect(),
+                urls: certificate.http_crl_urls().filter(|_| !is_fetched).cloned().collect(),
                 responders: unasked.take(URLS_MAX).cloned().collect(),
+                certificate: (*certificate).clone(),
                 issuer: (*issuer).clone(),
                 anchor,
             });

@@ -34,6 +34,8 @@ pub struct LearnedPoints {
 #[derive(Debug)]
 struct Point {
     issuers: Vec<Certificate>,
+    /// One certificate of each kind, CA or peer, that names the URL. They show which other CRLs can stand in for it.
+    named_by: Vec<Certificate>,
     /// The configured CA that vouches for the issuers.
     anchor: IssuerId,
     /// When a login at this node last needed the URL.
@@ -85,9 +87,20 @@ impl LearnedPoints {
         self.insert(url, issuer, anchor, Some(Instant::now()))
     }
 
-    /// Returns whether a login at this node has named `url` within `LOGIN_GRACE`.
-    pub fn is_recent(&self, url: &str) -> bool {
-        self.points.lock().get(url).is_some_and(Point::is_recent)
+    /// Records that `certificate` names `url`, if that is learned.
+    pub fn add_example(&self, url: &str, certificate: &Certificate) {
+        let is_new = |point: &&mut Point| point.named_by.iter().all(|it| it.is_ca != certificate.is_ca);
+        self.points
+            .lock()
+            .get_mut(url)
+            .filter(is_new)
+            .into_iter()
+            .for_each(|it| it.named_by.push(certificate.clone()));
+    }
+
+    /// Returns whether a login at this node has named `url` within `LOGIN_GRACE`, and the certificates that name it.
+    pub fn usage(&self, url: &str) -> (bool, Vec<Certificate>) {
+        self.points.lock().get(url).map(|it| (it.is_recent(), it.named_by.clone())).unwrap_or_default()
     }
 
     fn insert(&self, url: &str, issuer: &Certificate, anchor: IssuerId, named_at: Option<Instant>) -> bool {
@@ -95,7 +108,7 @@ impl LearnedPoints {
         if points.len() >= POINTS_MAX && !points.contains_key(url) {
             return false;
         }
-        let new = || Point { issuers: Vec::new(), anchor, named_at };
+        let new = || Point { issuers: Vec::new(), named_by: Vec::new(), anchor, named_at };
         let point = points.entry(url.to_owned()).or_insert_with(new);
         point.named_at = point.named_at.max(named_at);
         if !point.issuers.contains(issuer) && point.issuers.len() < ISSUERS_MAX {
@@ -109,14 +122,14 @@ impl LearnedPoints {
     /// not in `gateway`.
     pub fn import(&self, point: &DistributionPoint, gateway: &Gateway) {
         let anchor = point.anchor.as_slice().try_into().ok().map(IssuerId);
-        let issuers: Vec<_> =
-            point.issuers.iter().filter_map(|der| Certificate::from_der(der).ok()).collect();
+        let parse =
+            |all: &[Vec<u8>]| Vec::from_iter(all.iter().filter_map(|der| Certificate::from_der(der).ok()));
+        let issuers = parse(&point.issuers);
         let Some(anchor) = anchor.and_then(|anchor| Self::anchor_in(gateway, anchor, &issuers)) else {
             return;
         };
-        for issuer in &issuers {
-            self.insert(&point.url, issuer, anchor, None);
-        }
+        issuers.iter().for_each(|issuer| _ = self.insert(&point.url, issuer, anchor, None));
+        parse(&point.named_by).iter().for_each(|example| self.add_example(&point.url, example));
     }
 
     /// Returns the points whose URL and issuers `is_wanted` accepts.
@@ -124,6 +137,7 @@ impl LearnedPoints {
         let export = |(url, point): (&String, &Point)| DistributionPoint {
             url: url.clone(),
             issuers: point.issuers.iter().map(|it| it.as_der().to_vec()).collect(),
+            named_by: point.named_by.iter().map(|it| it.as_der().to_vec()).collect(),
             anchor: point.anchor.0.to_vec(),
         };
         self.points.lock().iter().filter(|(url, point)| is_wanted(url, &point.issuers)).map(export).collect()

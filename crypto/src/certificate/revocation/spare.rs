@@ -13,6 +13,7 @@ const RECORDS_MAX: usize = 64;
 pub struct SparePoints {
     pub urls: Vec<String>,
     pub responders: Vec<String>,
+    pub certificate: Certificate,
     pub issuer: Certificate,
     /// The configured CA at which the path ends.
     pub anchor: IssuerId,
@@ -28,7 +29,7 @@ impl Revocations {
         let urls = [&spare.urls[..], &spare.responders].concat();
         let all = &mut self.0.write().spare_points;
         if !urls.is_empty() && all.len() < RECORDS_MAX {
-            all.insert((IssuerId::of(&spare.issuer), urls), spare);
+            all.insert((IssuerId::of(&spare.issuer), spare.certificate.is_ca, urls), spare);
         }
     }
 }

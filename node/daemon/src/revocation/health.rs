@@ -179,7 +179,7 @@ impl Authority<'_> {
             let mut fresh = mirrors.map(|it| &it.list).chain(files);
             let Some(CachedCrl { list: last, .. }) = &row.cached else {
                 let own = IssuerId::of(self.ca);
-                let is_covered = fresh.any(|it| it.issuer() == own && !it.is_delta() && it.covers_point(url));
+                let is_covered = row.is_covered(url, fresh.filter(|it| it.issuer() == own && !it.is_delta()));
                 return (!is_covered).then(|| format!("no CRL received from {url} for {name}"));
             };
             let is_needed = signers.contains(&last.issuer()) && !fresh.any(|it| is_substitute(it, last));

@@ -24,7 +24,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crypto::certificate::{Certificate, IssuerId, MissingCrl, SparePoints, name_text};
+use crypto::certificate::{Certificate, IssuerId, MissingCrl, name_text};
 use ipsec::policy::Gateway;
 use node_config::active::CurrentGateway;
 use node_config::crl_cache::CrlCache;
@@ -237,6 +237,7 @@ impl Updater {
                 cache.learned().learn(url, signer, missing.anchor);
             }
         }
+        certificate.http_crl_urls().for_each(|url| cache.learned().add_example(url, certificate));
         for url in missing.responders.iter().filter(|url| certificate.ocsp_urls.contains(url)) {
             self.learn_url(cache.responders(), url, issuer, missing.anchor);
         }
@@ -245,12 +246,13 @@ impl Updater {
     /// Learns the URLs that a tunnel may need later. Half of the places stay free for the URLs that logins need.
     fn learn_spare_points(&self) {
         let cache = self.shared.cache();
-        for SparePoints { urls, responders, issuer, anchor } in self.gateway.revocations.take_spare_points() {
-            for (learned, urls) in [(cache.learned(), urls), (cache.responders(), responders)] {
+        for spare in self.gateway.revocations.take_spare_points() {
+            for (learned, urls) in [(cache.learned(), &spare.urls), (cache.responders(), &spare.responders)] {
                 for url in urls.iter().filter(|_| learned.sources(&self.gateway).len() < POINTS_MAX / 2) {
-                    learned.learn(url, &issuer, anchor);
+                    learned.learn(url, &spare.issuer, spare.anchor);
                 }
             }
+            spare.urls.iter().for_each(|url| cache.learned().add_example(url, &spare.certificate));
         }
     }
 

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crypto::certificate::{Certificate, Coverage, IssuerId, PathLink, name_text};
+use crypto::certificate::{Certificate, Coverage, IssuerId, PathLink, PathRules, RevocationList, name_text};
 use ipsec::policy::{CrlSource, Gateway};
 use node_config::crl_cache::{CachedCrl, CrlCache};
 use node_observe::{Event, Observe};
@@ -48,6 +48,7 @@ pub(super) struct Source {
     pub is_in_use: bool,
     /// Whether a recent login at this node has named the URL.
     pub is_named: bool,
+    named_by: Vec<Certificate>,
     /// The current CRL of a CRL URL.
     pub cached: Option<CachedCrl>,
     pub requests: Requests,
@@ -106,11 +107,13 @@ impl Sources {
         let mut old = std::mem::take(&mut self.rows);
         let mut add = |key: Key, authority: &str, ca: &Certificate, is_configured: bool| {
             let learned = if matches!(key, Key::Crl(_)) { cache.learned() } else { cache.responders() };
+            let (is_named, named_by) = learned.usage(key.url());
             let row = self.rows.entry(key).or_insert_with_key(|key| Source {
                 of: CrlSource { authority: authority.to_owned(), certificates: Vec::new(), urls: Vec::new() },
                 is_configured,
                 is_in_use: false,
-                is_named: learned.is_recent(key.url()),
+                is_named,
+                named_by,
                 cached: cache.get(key.url()).filter(|_| matches!(key, Key::Crl(_))),
                 requests: old.remove(key).map_or_else(Requests::new, |row| row.requests),
             });
@@ -170,21 +173,18 @@ impl Sources {
         }
     }
 
-    /// Returns whether no source of the CRLs of `ca` fails, and a current one covers the distribution point `url`.
-    fn is_replaced(&self, url: &str, ca: &Certificate, gateway: &Gateway, now_s: i64) -> bool {
-        let lists = gateway.revocations.lists_of(IssuerId::of(ca));
-        let mut stale =
-            self.rows.values().filter(|it| it.requests.failure.is_some()).flat_map(|it| &it.cached);
-        lists.iter().any(|it| it.covers_point(url) && it.coverage(&lists, now_s) == Coverage::Complete)
-            && !stale.any(|cached| lists.iter().any(|it| Arc::ptr_eq(it, &cached.list)))
-    }
-
     /// Returns the learned CRL URLs that have no CRL, and that nothing needs now.
     pub fn unneeded_urls(&self, gateway: &Gateway, now_s: i64) -> BTreeSet<String> {
+        let failed = self.rows.values().filter(|it| it.requests.failure.is_some());
+        let stale = Vec::from_iter(failed.flat_map(|it| &it.cached).map(|it| Arc::as_ptr(&it.list)));
         let is_unneeded = |(key, row): &(&Key, &Source)| {
             // A login that a responder has refused leaves such a URL.
             let is_unused = row.is_named && !row.is_in_use && row.requests.failure.is_none();
-            let is_replaced = |ca| self.is_replaced(key.url(), ca, gateway, now_s);
+            let is_replaced = |ca: &Certificate| {
+                let lists = gateway.revocations.lists_of(IssuerId::of(ca));
+                let current = lists.iter().filter(|it| it.coverage(&lists, now_s) == Coverage::Complete);
+                row.is_covered(key.url(), current.filter(|it| !stale.contains(&Arc::as_ptr(it))))
+            };
             matches!(key, Key::Crl(_))
                 && !row.is_configured
                 && row.cached.is_none()
@@ -215,6 +215,17 @@ impl Sources {
 }
 
 impl Source {
+    /// Returns whether `lists` cover the certificates that name this row's `url`.
+    pub fn is_covered<'a>(&self, url: &str, lists: impl Iterator<Item = &'a Arc<RevocationList>>) -> bool {
+        let lists = Vec::from_iter(lists);
+        let is_covered = |it: &Certificate| lists.iter().any(|list| list.covers(it, PathRules::Rfc5280));
+        if self.named_by.is_empty() {
+            lists.iter().any(|it| it.covers_point(url))
+        } else {
+            self.named_by.iter().all(is_covered)
+        }
+    }
+
     /// Returns the first CA. A responder's row has no other.
     pub fn ca(&self) -> &Certificate {
         &self.of.certificates[0]

@@ -44,12 +44,7 @@ pub(super) async fn follow_records(cluster: Cluster, gateway: CurrentGateway, up
 pub(super) async fn recheck_certificates(routes: Mailboxes, gateway: CurrentGateway, updated: Arc<Notify>) {
     let mut enforced = gateway.enforced();
     loop {
-        let uses_certificates = gateway
-            .load()
-            .connections
-            .iter()
-            .any(|connection| connection.remote_auth.trust_store().is_some());
-        let mut more = uses_certificates;
+        let mut more = gateway.load().connections.iter().any(|it| it.remote_auth.trust_store().is_some());
         while more {
             more = false;
             for mailbox in Segment::all().filter_map(|segment| routes.get(segment)) {

@@ -142,6 +142,30 @@ async fn url_of_a_covered_certificate_is_needed_once_it_is_followed_and_the_othe
 }
 
 #[tokio::test]
+async fn url_is_replaced_by_a_crl_that_names_another_point_of_its_certificate() {
+    let root = Ca::root("corp");
+    let mut updater = alone(&following(&root));
+    let (gateway, now_s) = (updater.gateway.clone(), updater.shared.now_s());
+    updater.put_file(&root, &partition(&root, MIRROR));
+    let mut store = TrustStore::with_revocations(gateway.revocations.clone());
+    store.add(root.certificate.as_bytes()).unwrap();
+    assert_eq!(store.missing_crls(&[missing(&root, &[URL, MIRROR]).certificate], &[], now_s as u64), []);
+    updater.learn_spare_points();
+    updater.cache().set_cas_in_use([IssuerId::of(&certificates(&root)[0])].into());
+
+    let mut other = alone(&following(&root));
+    other.put_file(&root, &partition(&root, MIRROR));
+    other.cache().import_urls(&updater.cache().learned_urls(), &other.gateway);
+    for node in [&mut updater, &mut other] {
+        node.fail(URL, Duration::ZERO);
+        assert_eq!(node.health(), "");
+        let sources = node.shared.sources.lock();
+        assert_eq!(Vec::from_iter(sources.unneeded_urls(&node.gateway, now_s)), [MIRROR, URL]);
+        assert!(sources.unneeded_urls(&following(&root), now_s).is_empty(), "the file was removed");
+    }
+}
+
+#[tokio::test]
 async fn url_without_a_crl_is_reported_unless_another_serves_its_partition() {
     let root = Ca::root("corp");
     for (crl, is_reported) in [
