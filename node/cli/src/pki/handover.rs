@@ -116,11 +116,19 @@ pub(super) fn has_ca(known: &ClusterCertificates, issuer: &str) -> bool {
 
 /// Notes in `dir`, which has the key of the cluster's CA, that the cluster has the records, if `pki` can use that directory.
 pub fn mark(dir: &Path, context: &Context) {
-    if !Directory::has_ca(dir) || files::exists(&dir.join(IN_CLUSTER)) {
+    if !Directory::has_ca(dir) {
         return;
     }
+    let marked = std::fs::read_to_string(dir.join(IN_CLUSTER)).ok();
     let cluster = context.call(call::Status).map(|status| status.cluster.unwrap_or_default());
-    if let Err(error) = cluster.and_then(|cluster| directory::hand_over(dir, &cluster)) {
+    let update = |cluster: String| {
+        if marked.is_some_and(|it| it.trim() == cluster) {
+            Ok(())
+        } else {
+            directory::hand_over(dir, &cluster)
+        }
+    };
+    if let Err(error) = cluster.and_then(update) {
         context.out.warn(&format!(
             "warning: {}; do not issue from {} while no daemon answers",
             error.what,
