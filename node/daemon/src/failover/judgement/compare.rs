@@ -101,6 +101,11 @@ impl Evidence<'_> {
             |report: &NodeReport, node: NodeId| Symptoms(report.peers.get(&node.0).copied().unwrap_or(0));
         match (self.reports.get(&observer), self.reports.get(&peer)) {
             (Some(report), _) if observer == peer => Symptoms(report.symptoms),
+            // Saturation does not excuse a failure of TCP that the peer has on another link too.
+            (Some(report), _) if entry(report, peer).any(Symptoms::NO_VOTE) => {
+                let of_others = self.reports.values().map(|other| entry(other, peer).only(Symptoms::TCP));
+                of_others.fold(entry(report, peer), |all, symptoms| all | symptoms)
+            }
             (Some(report), _) => entry(report, peer),
             (None, Some(report)) => {
                 let link = entry(report, observer);

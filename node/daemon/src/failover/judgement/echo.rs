@@ -15,6 +15,9 @@ use crate::failover::monitor::PeerMonitor;
 /// The interval after a success and after a failure, in rounds.
 const INTERVAL_ROUNDS: (u32, u32) = (32, 4);
 
+/// On a full link, only one ping in this many is large. Without any, a node that loses large frames would keep its majority.
+const LARGE_ONE_IN: u32 = 4;
+
 /// The rounds beyond a round trip after which a response is overdue.
 const OVERDUE_ROUNDS: u32 = SYMPTOM_ROUNDS as u32 / 2;
 
@@ -37,11 +40,12 @@ pub async fn run(cluster: Cluster, monitor: PeerMonitor, round: Duration) {
 
 /// Probes `node` while it is a member.
 async fn probe(cluster: Cluster, monitor: PeerMonitor, node: NodeId, round: Duration) {
-    let mut has_worked = false;
+    let (mut has_worked, mut small_pings) = (false, 0);
     while cluster.membership().borrow().contains_key(&node) {
         let has_room = monitor.own_status().pacing.interval(node) <= u64::from(INTERVAL_ROUNDS.0);
         // Only a large ping can show that a fault has ended.
-        let len = if has_room || !has_worked { Cluster::LARGE_ECHO_LEN } else { 0 };
+        small_pings = if has_room || !has_worked { 0 } else { (small_pings + 1) % LARGE_ONE_IN };
+        let len = if small_pings == 0 { Cluster::LARGE_ECHO_LEN } else { 0 };
         let mut echo = pin!(cluster.echo(node, len, cluster.timing().proposal));
         let overdue = round * OVERDUE_ROUNDS + monitor.longest_round_trip();
         let result = match tokio::time::timeout(overdue, &mut echo).await {

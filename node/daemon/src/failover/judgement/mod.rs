@@ -65,6 +65,8 @@ pub struct Judgement {
     pub failed_links: BTreeSet<(NodeId, NodeId)>,
     /// What this node finds wrong with its peers now.
     pub peers: BTreeMap<NodeId, Symptoms>,
+    /// The peers with `Symptoms::NO_VOTE`. On a saturated link, that is the only sign of a fault.
+    pub without_vote: BTreeSet<NodeId>,
     /// What it finds wrong with itself.
     pub own: Symptoms,
     /// All of its links lose probes: inbound, and outbound. So they do if its device is saturated.
@@ -213,10 +215,12 @@ impl Judge {
         judgement.awaits_takeover =
             self.blames.iter().any(|(node, blame)| blame.rounds < 2 * PROOF_ROUNDS && serves(node));
 
-        // A comparison that disregards loss does not show that a proven loss has ended.
+        // A comparison that disregards loss does not show that a proven loss has ended, unless it blames the observer.
         let is_undecided = |node: NodeId, blame: &Blame| {
             let loss = evidence.of(blame.observer, node).only(Symptoms::DEGRADED);
-            let is_disregarded = comparison.as_ref().is_some_and(|it| !loss.any(it.standard));
+            let is_disregarded = comparison
+                .as_ref()
+                .is_some_and(|it| !loss.any(it.standard) && !it.accused.contains_key(&blame.observer));
             blame.finding.proven_at.is_some() && loss != Symptoms::NONE && is_disregarded
         };
         let undecided = self.blames.iter().filter(|(node, blame)| is_undecided(**node, blame));
@@ -344,6 +348,7 @@ impl Judge {
 
     fn describe_links(&mut self, judgement: &mut Judgement) {
         for (node, bits) in &self.report.peers {
+            judgement.without_vote.extend(Symptoms(*bits).any(Symptoms::NO_VOTE).then_some(NodeId(*node)));
             let (node, symptoms) = (NodeId(*node), Symptoms(*bits).only(Symptoms::FAULTS));
             judgement.peers.extend(Some((node, symptoms)).filter(|_| symptoms != Symptoms::NONE));
         }

@@ -194,6 +194,15 @@ fn saturated_node_is_no_vote_for_a_leader_whose_tcp_to_it_fails() {
 }
 
 #[test]
+fn saturated_leader_blames_a_node_that_others_do_not_reach_either() {
+    for (third, expected) in [(&[Tcp(C, B)][..], &[B][..]), (&[], &[])] {
+        let leader =
+            Judges::new(true).run(2 * ROUNDS, &[&[Saturated(A), Tcp(A, B)], third].concat()).remove(&A);
+        assert_eq!(Vec::from_iter(leader.unwrap().faulty.into_keys()), expected);
+    }
+}
+
+#[test]
 fn node_with_a_faulty_link_to_the_leader_gets_no_segments_until_another_leads() {
     let leader = Judges::new(false).run(ROUNDS, &[Loss(C, A, 3)]).remove(&A).unwrap();
     assert_eq!((leader.next_leader, leader.faulty.len(), leader.suspects), (Some(B), 0, [C].into()));
