@@ -121,7 +121,9 @@ mod tests {
                 };
                 Vec::from_iter((0..50).map(round))[49]
             };
-            assert_eq!([run(1, false), run(10, true), run(later_rate, false)], [false, true, false]);
+            // The report of a loss outlasts its load.
+            assert_eq!([run(1, false), run(10, true), run(1, true)], [false, true, false]);
+            assert!(!run(later_rate, false));
             assert_eq!(run(later_rate, true), expected, "{later_rate}");
         }
     }
