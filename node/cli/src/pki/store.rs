@@ -94,8 +94,10 @@ impl Store {
             if known.issuer.as_ref() == Some(&issuer) {
                 handover::to_cluster(&directory.records, &known, context)?;
                 handover::mark(&directory.path, context);
-                // The directory outlasts a lost cluster.
-                handover::to_directory(&mut directory, &known)?;
+                // The directory outlasts a lost cluster, but a full disk must not block a revocation.
+                if let Err(error) = handover::to_directory(&mut directory, &known) {
+                    context.out.warn(&format!("warning: only the cluster has all records: {}", error.what));
+                }
                 same_dir = Some(directory.path);
             } else if known.issuer.is_some() && dir.is_none() {
                 context.out.warn(&format!(
