@@ -2,8 +2,8 @@
 //!
 //! Each heartbeat goes to all addresses, and its response returns on the same path. A path is judged only by rounds in
 //! which the peer responded on some path, so a slow, stopped or dead peer causes no switch. All other datagrams use the
-//! *current* path. Padded probes are counted in rounds of their own: a path is left if another loses far fewer large ones, or else
-//! if only another carries its route's MTU.
+//! *current* path. A path is also left if another loses far fewer probes, small or large, or else if only another carries its
+//! route's MTU. Padded probes are counted in rounds of their own.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,8 +12,11 @@ use raft::transport::PathState;
 /// The consecutive missed rounds after which a path is left. A single lost datagram must not move the connections.
 const SUSPECT_ROUNDS: u64 = 2;
 
-/// A path loses large frames if it has missed this many of its last 64 large probes, and two more for each that the best has.
-const LARGE_MISSES: u32 = 5;
+/// A path is lossy with this many losses among its last 64 probes of each size, and two more for each that the best has.
+const LOSSES: u32 = 5;
+
+/// The responses that arrive late count for the next rounds, up to this many.
+const LATE_MAX: u8 = 4;
 
 /// The consecutive responses to probes of the route's MTU after which a path that has lost them counts as repaired.
 const FULL_SIZE_REPAIR_ROUNDS: u64 = 16;
@@ -49,12 +52,19 @@ struct Path {
     full_size_owed: u64,
     /// The rounds of those probes for which the last response to one remains valid.
     full_size_valid_for: u64,
-    /// The confirmations of large probes that no round has counted yet. A late one counts for the next round.
-    large_received: u8,
-    /// A bit for each round of large probes, from the latest, which is set if the path has missed it.
-    large_missed: u64,
+    small: History,
+    large: History,
     /// Rounds since the path was last not `Up`.
     good: u64,
+}
+
+/// The last 64 rounds of the probes of one size.
+#[derive(Debug, Default)]
+struct History {
+    /// The responses that no round has counted yet.
+    received: u8,
+    /// A bit for each round, from the latest, which is set if the path has missed it.
+    missed: u64,
 }
 
 impl PathSelector {
@@ -69,8 +79,8 @@ impl PathSelector {
             full_size_missed: 0,
             full_size_owed: 0,
             full_size_valid_for: 0,
-            large_received: 0,
-            large_missed: 0,
+            small: History::default(),
+            large: History::default(),
             good: 0,
         };
         PathSelector { paths: addresses.iter().map(path).collect(), current: 0, probe_ms }
@@ -91,7 +101,10 @@ impl PathSelector {
 
     /// Records a response to a heartbeat.
     pub fn on_response(&mut self, from: SocketAddr) {
-        self.paths.iter_mut().filter(|path| path.address == from).for_each(|path| path.responded = true);
+        for path in self.paths.iter_mut().filter(|path| path.address == from) {
+            path.responded = true;
+            path.small.on_response();
+        }
     }
 
     pub fn on_full_size_response(&mut self, from: SocketAddr) {
@@ -132,25 +145,23 @@ impl PathSelector {
 
     pub fn on_large_received(&mut self, from: SocketAddr) {
         for path in self.paths.iter_mut().filter(|path| path.address == from) {
-            path.large_received = (path.large_received + 1).min(2);
+            path.large.on_response();
         }
     }
 
     /// Evaluates the confirmations of the last large probes.
     pub fn end_large_round(&mut self) {
-        if self.paths.iter().any(|path| path.large_received > 0) {
+        if self.paths.iter().any(|path| path.large.received > 0) {
             for path in &mut self.paths {
                 // A path that misses small probes too is left for that, and need not prove more to return.
-                let is_missed = path.large_received == 0 && path.missed == 0;
-                path.large_missed = path.large_missed << 1 | u64::from(is_missed);
-                path.large_received = path.large_received.saturating_sub(1);
+                path.large.end_round(path.missed == 0);
             }
         }
     }
 
     /// Returns whether a path has missed large probes, so that only more of them can show its repair.
     pub fn has_missed_large(&self) -> bool {
-        self.paths.iter().any(|path| path.large_missed.count_ones() >= LARGE_MISSES)
+        self.paths.iter().any(|path| path.large.missed.count_ones() >= LOSSES)
     }
 
     /// Ends a round and chooses the current path. Calls `on_change` for each path whose state changes, with the old and
@@ -158,11 +169,8 @@ impl PathSelector {
     pub fn end_round(&mut self, mut on_change: impl FnMut(SocketAddr, PathState, PathState)) {
         let responding = self.paths.iter().enumerate().filter(|(_, path)| path.responded);
         let usable = self.paths.iter().filter(|path| path.responded || path.missed + 1 < SUSPECT_ROUNDS);
-        let fewest = usable.clone().map(|path| path.large_missed.count_ones()).min().unwrap_or(0);
-        let defects = |path: &Path| {
-            let loses_large = path.large_missed.count_ones() >= LARGE_MISSES + 2 * fewest;
-            (loses_large, path.full_size_owed > 0)
-        };
+        let fewest = usable.clone().map(Path::losses).min().unwrap_or(0);
+        let defects = |path: &Path| (path.losses() >= LOSSES + 2 * fewest, path.full_size_owed > 0);
         let Some((responding, _)) = responding.min_by_key(|(_, path)| defects(path)) else { return };
         // A path with defects is better than none.
         let least = usable.map(defects).min().unwrap_or_default();
@@ -174,6 +182,7 @@ impl PathSelector {
                 missed if missed * self.probe_ms < DOWN_MS => PathState::Suspect,
                 _ => PathState::Down,
             };
+            path.small.end_round(true);
             path.good = if state == PathState::Up { path.good + 1 } else { 0 };
             if state != path.state {
                 on_change(path.address, std::mem::replace(&mut path.state, state), state);
@@ -185,6 +194,24 @@ impl PathSelector {
         }
         let is_stable = |path: &Path| path.good * self.probe_ms >= RETURN_MS;
         self.current = self.paths[..self.current].iter().position(is_stable).unwrap_or(self.current);
+    }
+}
+
+impl Path {
+    /// A run of missed small probes counts once, so that an outage does not delay the return.
+    fn losses(&self) -> u32 {
+        (self.small.missed & !(self.small.missed >> 1)).count_ones() + self.large.missed.count_ones()
+    }
+}
+
+impl History {
+    fn on_response(&mut self) {
+        self.received = LATE_MAX.min(self.received + 1);
+    }
+
+    fn end_round(&mut self, may_miss: bool) {
+        self.missed = self.missed << 1 | u64::from(may_miss && self.received == 0);
+        self.received = self.received.saturating_sub(1);
     }
 }
 
@@ -288,6 +315,20 @@ mod tests {
                 selector.end_round(|_, _, _| {});
                 assert!(round < 160 || selector.current() == expected, "{one_in:?} in round {round}");
             }
+        }
+    }
+
+    #[test]
+    fn path_that_loses_scattered_probes_stays_down_but_one_that_delays_them_does_not() {
+        let addresses = ["10.1.0.2:1", "10.2.0.2:1"].map(|address| address.parse().unwrap());
+        for (responses, expected) in [([1, 1, 0], &[Down][..]), ([1, 0, 2], &[])] {
+            let (mut selector, mut changes) = (PathSelector::new(&addresses, 15), Vec::new());
+            for count in responses.into_iter().cycle().take(500) {
+                (0..count).for_each(|_| selector.on_response(addresses[0]));
+                selector.on_response(addresses[1]);
+                selector.end_round(|_, _, state| changes.push(state));
+            }
+            assert_eq!(changes, expected, "{responses:?}");
         }
     }
 
