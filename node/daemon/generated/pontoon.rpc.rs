@@ -790,12 +790,12 @@ pub struct NodeReport {
     pub symptoms: u32,
     #[prost(btree_map = "uint64, uint32", tag = "6")]
     pub peers: ::prost::alloc::collections::BTreeMap<u64, u32>,
-    #[prost(bool, tag = "8")]
-    pub is_saturated: bool,
     #[prost(bool, tag = "9")]
     pub serves_nothing: bool,
     #[prost(bool, tag = "10")]
     pub needs_no_relay: bool,
+    #[prost(uint64, repeated, tag = "11")]
+    pub congested: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoutedIndex {

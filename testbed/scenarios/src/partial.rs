@@ -22,6 +22,8 @@ scenarios! {
     "partial::one_link" => one_link,
     /// nothing moves for a jumbo MTU on one node, or for a saturated port with or without a queue
     "partial::no_false_moves" => no_false_moves,
+    /// nothing moves for a saturated uplink that two of five nodes share, although only one of them carries the load
+    "partial::shared_uplink" => shared_uplink,
     /// a node whose UDP or TCP port is blocked does not become a voter, and `join` names the port
     "partial::blocked_join" => blocked_join,
 }
@@ -29,6 +31,7 @@ scenarios! {
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Longer than a fault takes to be proven.
 const OBSERVATION: Duration = Duration::from_secs(6);
+const POLICER: &str = "limit rate over 1000 kbytes/second burst 60 kbytes drop";
 
 fn start(env: &TestEnv, fault: PartialFault) -> Result<PartialFixture> {
     let mut partial = PartialFixture::start(env, ClusterSpec::relaxed(), fault)?;
@@ -100,8 +103,7 @@ fn no_false_moves(env: &TestEnv) -> Result {
     let cluster = &fixture.cluster;
     cluster.wait_rebalanced()?;
     let (holder, owner) = (cluster.leader()?, cluster.follower()?);
-    let policer = "limit rate over 1000 kbytes/second burst 60 kbytes drop";
-    cluster.fabric.add_rule(&format!("iifname {} {policer}", holder.port(Net::Link)))?;
+    cluster.fabric.add_rule(&format!("iifname {} {POLICER}", holder.port(Net::Link)))?;
     send_12_mbit(cluster, holder, owner, OBSERVATION)?;
     cluster.fabric.heal()?;
 
@@ -114,6 +116,18 @@ fn no_false_moves(env: &TestEnv) -> Result {
 
     cluster.fabric.throttle(&owner.port(Net::Link), "10mbit", Duration::from_millis(20))?;
     send_12_mbit(cluster, holder, owner, 2 * OBSERVATION)?;
+    expect_none_was_faulty(cluster)
+}
+
+fn shared_uplink(env: &TestEnv) -> Result {
+    let fixture = ClusterFixture::connected(env, ClusterSpec { nodes: 5, ..ClusterSpec::relaxed() })?;
+    let (cluster, leader) = (&fixture.cluster, fixture.cluster.leader()?);
+    cluster.wait_rebalanced()?;
+    let others = cluster.others(leader);
+    let far = format!("{{ {}, {} }}", others[0].port(Net::Link), others[1].port(Net::Link));
+    cluster.fabric.add_rule(&format!("iifname != {far} oifname {far} {POLICER}"))?;
+    send_12_mbit(cluster, others[2], others[0], 2 * OBSERVATION)?;
+    ensure!(cluster.events()?.iter().any(|(_, event)| event["code"] == "link-faulty"), "no link is reported");
     expect_none_was_faulty(cluster)
 }
 

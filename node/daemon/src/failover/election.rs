@@ -176,8 +176,7 @@ fn dead_leader(cluster: &Cluster, monitor: &PeerMonitor) -> Option<(NodeId, Peer
 /// Returns the state of a leader that this node would replace.
 fn failure_of(monitor: &PeerMonitor, leader: NodeId) -> Option<PeerState> {
     let judgement = monitor.judgement();
-    let is_cut = judgement.peers.get(&leader).is_some_and(|symptoms| symptoms.any(Symptoms::LINK))
-        || judgement.without_vote.contains(&leader);
+    let is_cut = judgement.peers.get(&leader).is_some_and(|it| it.any(Symptoms::LINK | Symptoms::NO_VOTE));
     match monitor.state(leader)? {
         PeerState::Alive => (is_cut && judgement.faulty.contains_key(&leader)).then_some(PeerState::Silent),
         state => Some(state),

@@ -218,7 +218,7 @@ impl<G: ClusterSource> Heartbeat<G> {
             is_available: !is_stopping && !self.is_isolated(now),
             serves: lease.holds(now) && takeover::serves(state, *me),
             is_hung: self.condition == Condition::Hung && !self.withdrawal.is_withdrawn(),
-            is_saturated: monitor.is_saturated(),
+            congested: &monitor.congested(),
             needs_no_relay: monitor.needs_no_relay(),
             growth_ms: self.length.report().growth_ms,
         });

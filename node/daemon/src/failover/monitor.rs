@@ -53,8 +53,8 @@ struct Inner {
     judgement: ArcSwap<Judgement>,
     /// The result of the last TCP probe to each member.
     echoes: ArcSwap<BTreeMap<NodeId, Symptoms>>,
-    /// See `Observations::is_saturated`.
-    saturated: AtomicBool,
+    /// See `Observations::congested`.
+    congested: ArcSwap<BTreeSet<NodeId>>,
     /// See `Observations::needs_no_relay`.
     needs_no_relay: AtomicBool,
     /// The shortest round trip to each peer since the network checks last took them. The mesh thread never waits for it.
@@ -164,13 +164,13 @@ impl PeerMonitor {
         self.0.needs_no_relay.store(needs_none, Ordering::Relaxed);
     }
 
-    pub fn is_saturated(&self) -> bool {
-        self.0.saturated.load(Ordering::Relaxed)
+    pub fn congested(&self) -> Arc<BTreeSet<NodeId>> {
+        self.0.congested.load_full()
     }
 
     /// Called by the network checks.
-    pub fn set_saturated(&self, saturated: bool) {
-        self.0.saturated.store(saturated, Ordering::Relaxed);
+    pub fn set_congested(&self, peers: BTreeSet<NodeId>) {
+        self.0.congested.store(Arc::new(peers));
     }
 
     /// Returns the shortest round trip to each peer that has responded since the last call, in milliseconds.

@@ -151,7 +151,7 @@ mod tests {
             may_lead: true,
             symptoms: 1,
             peers,
-            is_saturated: true,
+            congested: vec![9],
             serves_nothing: false,
             needs_no_relay: false,
         };

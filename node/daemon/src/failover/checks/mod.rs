@@ -7,6 +7,7 @@
 //! The node whose check fails makes the comparison. A healthy cluster thus exchanges no results, a change of leader loses no
 //! state, and a leader of any release moves the segments, as it does for a lost carrier.
 
+mod cluster_links;
 mod compare;
 mod congestion;
 mod memory;

@@ -11,6 +11,11 @@ use super::congestion::{RATE_MIN, SAMPLE_ROUNDS};
 const RISE_PERCENT: u64 = 130;
 const MEMORY_ROUNDS: usize = 150;
 
+/// At 80 Mbit/s, a queue of 20 packets delays no probe measurably. From this rate, a loss needs no rise if the device still
+/// receives this share of its highest rate, which a fault would lower. Below it, traffic that a fault does not touch can do that.
+const FAST_RATE: u64 = 20 * RATE_MIN;
+const STEADY_PERCENT: u64 = 90;
+
 /// The share of the rate of the last saturation from which a loss needs no rise, and that which disproves it without loss.
 const FULL_PERCENT: u64 = 80;
 const DISPROOF_PERCENT: u64 = 95;
@@ -20,6 +25,7 @@ const ONSET_ROUNDS: usize = 10;
 
 #[derive(Debug, Default)]
 pub struct Onset {
+    is_inbound: bool,
     round: u64,
     /// The rounds and values of the counter's readings, from the newest one that is `SAMPLE_ROUNDS` old.
     readings: VecDeque<(u64, u64)>,
@@ -35,6 +41,15 @@ pub struct Onset {
 }
 
 impl Onset {
+    pub fn inbound() -> Onset {
+        Onset { is_inbound: true, ..Onset::default() }
+    }
+
+    /// Returns the bytes per round, once the counter has been read twice.
+    pub fn rate(&self) -> Option<u64> {
+        (self.readings.len() > 1).then_some(self.rate)
+    }
+
     /// Returns whether the load explains the loss. `bytes` is the device's counter, if it was read.
     pub fn round(&mut self, has_loss: bool, bytes: Option<u64>) -> bool {
         self.round += 1;
@@ -61,7 +76,8 @@ impl Onset {
         let is_explained = is_full && self.unexplained_rounds <= ONSET_ROUNDS;
         self.explained_rate = self.explained_rate.max(is_explained.then_some(self.rate));
         self.unexplained_rounds = if is_explained { 0 } else { self.unexplained_rounds + 1 };
-        is_explained
+        let is_fast_and_steady = self.is_inbound && self.rate >= FAST_RATE.max(peak / 100 * STEADY_PERCENT);
+        is_explained || is_fast_and_steady
     }
 
     /// Measures the rate over at least `SAMPLE_ROUNDS`, so that a burst counts the same with and without loss.
@@ -107,6 +123,23 @@ mod tests {
                 onset.round(has_loss, (has_loss || at % SAMPLE_ROUNDS == 4).then_some(sent))
             });
             assert_eq!(Vec::from_iter(results)[139], expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn steady_rate_explains_a_loss_only_if_it_is_high_and_received() {
+        for (is_inbound, [before, after], expected) in [
+            (true, [25, 25], true),
+            (true, [30, 21], false),
+            (true, [15, 15], false),
+            (false, [25, 25], false),
+        ] {
+            let (mut onset, mut bytes) = (Onset { is_inbound, ..Onset::default() }, 0);
+            let results = (0..50).map(|at| {
+                bytes += if at < 30 { before } else { after } * RATE_MIN;
+                onset.round(at >= 30, Some(bytes))
+            });
+            assert_eq!(Vec::from_iter(results)[49], expected, "{is_inbound}, {before}, {after}");
         }
     }
 

@@ -15,8 +15,8 @@ use raft::state::{Draining, Member, NodeId, State};
 use tokio::sync::watch;
 
 use super::Network;
+use super::cluster_links::ClusterLinks;
 use super::compare::Results;
-use super::congestion::ClusterCongestion;
 use super::memory::Memory;
 use super::side::Side;
 use crate::cluster::method;
@@ -88,7 +88,7 @@ pub fn start(ctx: CheckContext, network: Box<dyn Network>) -> impl Future<Output
         sides,
         memory,
         hold,
-        congestion: ClusterCongestion::new(interval),
+        links: ClusterLinks::new(interval),
         addresses,
         report,
         round: 0,
@@ -128,7 +128,7 @@ struct Checks {
     sides: [Side; 2],
     memory: Memory,
     hold: HoldDown,
-    congestion: ClusterCongestion,
+    links: ClusterLinks,
     /// The other gateways' addresses on each side, and the process that reported them.
     addresses: BTreeMap<NodeId, (Incarnation, [Option<IpAddr>; 2])>,
     report: watch::Sender<(Instant, CheckReport)>,
@@ -151,12 +151,9 @@ impl Checks {
     async fn round(&mut self) {
         self.round += 1;
         let judgement = self.ctx.monitor.judgement();
-        let has_loss = (judgement.loses_on_all_links, judgement.loses_more_on_all_links);
         let round_trips = self.ctx.monitor.take_shortest_round_trips();
-        let traffic = || self.network.cluster_traffic();
-        self.ctx
-            .monitor
-            .set_saturated(!round_trips.is_empty() && self.congestion.round(has_loss, &round_trips, traffic));
+        let congested = self.links.round(&judgement.losses, &round_trips, || self.network.cluster_traffic());
+        self.ctx.monitor.set_congested(congested);
         let (state, me) = (self.ctx.cluster.state(), self.ctx.cluster.node());
         let is_alive = |member: &&Member| self.ctx.monitor.state(member.id) == Some(PeerState::Alive);
         let others: Vec<&Member> = state.members().gateways().filter(is_alive).collect();

@@ -8,6 +8,8 @@
 //!
 //! The *followers* of a node are those without a symptom in its report. A node can lead if it has a majority with them, and
 //! the one whose followers have the most gateways should. Without such a node the fault is shared, and no node is blamed.
+//!
+//! A link works, is faulty or is congested. A congested one changes nothing: it accuses no node, and makes none a better leader.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,9 +65,7 @@ impl Evidence<'_> {
             let candidates = self.voters.iter().flatten().copied();
             let candidates = candidates.filter(|node| self.can_lead(*node, for_majority));
             // Each transfer goes to a strictly better node, or to one that reaches it, so the leadership does not circle.
-            let is_in_reach = |node| {
-                self.leader.is_none_or(|leader| !self.of(leader, node).any(standard) || leader == node)
-            };
+            let is_in_reach = |node| self.is_in_reach(node, standard);
             candidates.clone().next()?;
             // A little loss keeps the leader from proving a fault of others, but is no reason for an election.
             let tolerant =
@@ -97,22 +97,25 @@ impl Evidence<'_> {
 
     /// Returns what `observer` finds wrong with `peer`. Without its report, the other end of the link tells.
     pub fn of(self, observer: NodeId, peer: NodeId) -> Symptoms {
-        let entry =
-            |report: &NodeReport, node: NodeId| Symptoms(report.peers.get(&node.0).copied().unwrap_or(0));
         match (self.reports.get(&observer), self.reports.get(&peer)) {
             (Some(report), _) if observer == peer => Symptoms(report.symptoms),
-            // Saturation does not excuse a failure of TCP that the peer has on another link too.
-            (Some(report), _) if entry(report, peer).any(Symptoms::NO_VOTE) => {
-                let of_others = self.reports.values().map(|other| entry(other, peer).only(Symptoms::TCP));
-                of_others.fold(entry(report, peer), |all, symptoms| all | symptoms)
+            // Congestion does not excuse a failure of TCP that the peer has on another link too.
+            (Some(report), _) if report.of(peer).any(Symptoms::NO_VOTE) => {
+                let of_others = self.reports.values().map(|other| other.of(peer).only(Symptoms::TCP));
+                of_others.fold(report.of(peer), |all, symptoms| all | symptoms)
             }
-            (Some(report), _) => entry(report, peer),
+            (Some(report), _) => report.of(peer),
             (None, Some(report)) => {
-                let link = entry(report, observer);
+                let link = report.of(observer);
                 link.reversed() | link.only(Symptoms::DOWN) | Symptoms(report.symptoms)
             }
             (None, None) => Symptoms::DOWN.when(observer != peer),
         }
+    }
+
+    /// Returns whether `node` can follow the present leader.
+    fn is_in_reach(self, node: NodeId, standard: Symptoms) -> bool {
+        self.leader.is_none_or(|it| it == node || !self.of(it, node).any(standard | Symptoms::NO_VOTE))
     }
 
     fn is_leader_cut_off(self) -> bool {
@@ -138,9 +141,11 @@ impl Evidence<'_> {
     /// Returns how much of the cluster would serve if `node` led. A witness relays no packets, and so connects no gateways.
     fn capacity(self, node: NodeId, standard: Symptoms) -> u64 {
         let serves = |member: &&Member| {
+            let link = self.of(node, member.id);
             self.voters.iter().any(|set| set.contains(&member.id))
                 && !member.cut_off
-                && (member.id == node || !self.of(node, member.id).any(standard))
+                && (member.id == node || !link.any(standard))
+                && (!link.any(Symptoms::CONGESTED) || self.is_in_reach(member.id, standard))
         };
         // A drained gateway serves only if no other can.
         let weight = |member: &Member| if member.draining == Draining::No { 2 } else { 1 };

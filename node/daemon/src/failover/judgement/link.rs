@@ -1,6 +1,6 @@
 //! Measures the datagrams between this node and one peer: which directions work, their loss, and whether large ones pass.
 //!
-//! Only probes count, never relayed packets, and probes that a saturated device drops are no fault (I13). Time is counted in
+//! Only probes count, never relayed packets, and probes that a congested link drops are no fault (I13). Time is counted in
 //! this node's rounds or in the peer's probes, so a pause of either is no symptom.
 
 use ipsec::types::Incarnation;
@@ -39,7 +39,7 @@ pub struct Link {
     sent: u32,
     /// For each path, a bit for each probe up to the newest, which is the lowest one. It is set if the probe is missing.
     missing: [u128; PATHS_MAX],
-    /// The same for the probes that met a saturated device.
+    /// The same for the probes that met congestion.
     excused: u128,
     large: [LargeProbes; PATHS_MAX],
     /// The number of the last large probe that was announced.
@@ -122,8 +122,8 @@ impl Link {
         self.answered_at = Some(round);
     }
 
-    /// Records that a device at one end is saturated, so that the losses until now are no fault.
-    pub fn on_saturation(&mut self) {
+    /// Records that the link is congested, so that the losses until now are no fault.
+    pub fn on_congestion(&mut self) {
         self.excused = u128::MAX;
         // A queue that never has room for a large probe also drops small ones.
         if self.large_awaited < LARGE_IN_A_ROW || !self.missing.contains(&0) {
@@ -194,7 +194,7 @@ mod tests {
         let more = S::SOME_LOSS_IN | S::MORE_LOSS_IN;
         let (lossy, large) = (S::LOSS_IN | more, S::LARGE_UDP_IN | more);
         let burst: Arrives = |round| (!(160..185).contains(&round)).then_some(round);
-        // The small probes, the large ones, and the symptoms without and with saturation.
+        // The small probes, the large ones, and the symptoms without and with congestion.
         let cases: [(&str, Arrives, Arrives, [Symptoms; 2]); 13] = [
             ("all arrive", Some, Some, [S::NONE; 2]),
             ("out of order", |round| Some(round ^ 3), Some, [S::NONE; 2]),
@@ -225,8 +225,8 @@ mod tests {
                 }
             }
             assert_eq!(link.symptoms(200), expected[0], "{what}");
-            link.on_saturation();
-            assert_eq!(link.symptoms(200), expected[1], "{what}, saturated");
+            link.on_congestion();
+            assert_eq!(link.symptoms(200), expected[1], "{what}, congested");
         }
     }
 

@@ -15,6 +15,7 @@
 //! A node of an older release sends no report. It has no symptom unless the failure detector finds it down.
 
 mod compare;
+mod congested;
 pub mod echo;
 mod link;
 mod log;
@@ -63,18 +64,14 @@ pub struct Judgement {
     pub next_leader: Option<NodeId>,
     /// The pairs of members between which segments cannot move.
     pub failed_links: BTreeSet<(NodeId, NodeId)>,
-    /// What this node finds wrong with its peers now.
+    /// What this node finds wrong with its peers now: their faults, and `Symptoms::NO_VOTE`.
     pub peers: BTreeMap<NodeId, Symptoms>,
-    /// The peers with `Symptoms::NO_VOTE`. On a saturated link, that is the only sign of a fault.
-    pub without_vote: BTreeSet<NodeId>,
     /// What it finds wrong with itself.
     pub own: Symptoms,
-    /// All of its links lose probes: inbound, and outbound. So they do if its device is saturated.
-    pub loses_on_all_links: [bool; 2],
-    /// The same for more than the slight loss that some networks always have.
-    pub loses_more_on_all_links: [bool; 2],
-    /// That device has been saturated for a while.
-    pub is_saturated: bool,
+    /// The `Symptoms::ANY_LOSS` of its link to each peer that sends reports.
+    pub losses: BTreeMap<NodeId, Symptoms>,
+    /// The links that it measures as congested, once that has lasted.
+    pub congested: BTreeSet<NodeId>,
     /// What it finds wrong with the links to running peers, once it has lasted.
     pub lasting: BTreeMap<NodeId, Symptoms>,
     /// The links to the leader and to its working voters are proven.
@@ -115,8 +112,8 @@ pub struct Observations<'a> {
     pub serves: bool,
     /// See `Symptoms::HUNG`.
     pub is_hung: bool,
-    /// This node's device is saturated.
-    pub is_saturated: bool,
+    /// The peers whose links this node measures as congested.
+    pub congested: &'a BTreeSet<NodeId>,
     /// The kernel forwards to all other gateways.
     pub needs_no_relay: bool,
     /// The time by which this node's lease exceeds the profile's.
@@ -135,7 +132,8 @@ pub struct Judge {
     served_at: u64,
     report: NodeReport,
     blames: BTreeMap<NodeId, Blame>,
-    saturation: Finding,
+    /// The finding that links are congested, and the last ones that were.
+    congestion: (Finding, BTreeSet<NodeId>),
     /// The last known leader, and the finding that another node should lead.
     leader: (Option<NodeId>, Finding),
     /// The round until which each of these nodes is passed over.
@@ -200,8 +198,7 @@ impl Judge {
         self.passed_over.retain(|_, until| *until > self.round);
 
         let mut judgement = Judgement::default();
-        let reports = self.peers.iter().filter_map(|(node, peer)| Some((*node, peer.report(self.round)?)));
-        let reports: BTreeMap<NodeId, &NodeReport> = reports.chain([(self.me, &self.report)]).collect();
+        let reports = self.reports();
         let Observations { members, voters, .. } = seen;
         let evidence =
             Evidence { reports: &reports, leader, members, voters, passed_over: &self.passed_over };
@@ -228,21 +225,28 @@ impl Judge {
 
         self.blame(seen, leader, (comparison.as_ref(), &undecided), &mut judgement);
         judgement.next_leader = self.choose_leader(leader, comparison.as_ref());
-        self.describe_links(&mut judgement);
+        self.describe_links(seen, &mut judgement);
         let may_serve = !members.is_witness(self.me) && voters.iter().any(|set| set.contains(&self.me));
         judgement.is_taken_out =
             judgement.faulty.contains_key(&self.me) && may_serve && self.report.serves_nothing;
         judgement
     }
 
+    /// Returns the recent reports, including this node's.
+    fn reports(&self) -> BTreeMap<NodeId, &NodeReport> {
+        let reports = self.peers.iter().filter_map(|(node, peer)| Some((*node, peer.report(self.round)?)));
+        reports.chain([(self.me, &self.report)]).collect()
+    }
+
     /// Measures this node and its links. Returns the leader of the highest term that has one.
     fn update_report(&mut self, seen: Observations<'_>) -> Option<NodeId> {
         let (me, round, log) = (self.me, self.round, seen.log);
         self.peers.retain(|node, _| seen.members.get(*node).is_some());
+        let congested = congested::links_of(me, &self.reports());
         let mut entries = BTreeMap::new();
         for node in seen.members.iter().map(|member| member.id).filter(|node| *node != me) {
             let peer = self.peers.entry(node).or_default();
-            peer.on_round((me, node), seen, round);
+            peer.on_round((me, node), seen, congested.contains(&node), round);
             entries.extend(Some((node.0, peer.symptoms().0)).filter(|(_, bits)| *bits != 0));
         }
         // A node without TCP does not learn of an election, and one that is out of reach may not know its own end.
@@ -262,11 +266,10 @@ impl Judge {
             leader: own.1,
             last_log: log.last_log,
             applied: log.applied,
-            // The links of a saturated node only seem to work.
-            may_lead: log.may_campaign && seen.is_available && !seen.is_saturated,
+            may_lead: log.may_campaign && seen.is_available,
             symptoms: (of_log | Symptoms::HUNG.when(seen.is_hung)).0,
             peers: entries,
-            is_saturated: seen.is_saturated,
+            congested: seen.congested.iter().map(|node| node.0).collect(),
             needs_no_relay: seen.needs_no_relay,
             serves_nothing: round - self.served_at >= SYMPTOM_ROUNDS,
         };
@@ -346,26 +349,27 @@ impl Judge {
         Some(best)
     }
 
-    fn describe_links(&mut self, judgement: &mut Judgement) {
-        for (node, bits) in &self.report.peers {
-            judgement.without_vote.extend(Symptoms(*bits).any(Symptoms::NO_VOTE).then_some(NodeId(*node)));
-            let (node, symptoms) = (NodeId(*node), Symptoms(*bits).only(Symptoms::FAULTS));
-            judgement.peers.extend(Some((node, symptoms)).filter(|_| symptoms != Symptoms::NONE));
+    fn describe_links(&mut self, seen: Observations<'_>, judgement: &mut Judgement) {
+        for (&node, peer) in &self.peers {
+            let faults = peer.symptoms().only(Symptoms::FAULTS | Symptoms::NO_VOTE);
+            judgement.peers.extend((faults != Symptoms::NONE).then_some((node, faults)));
+            let loss = peer.symptoms().only(Symptoms::ANY_LOSS);
+            judgement.losses.extend(peer.report(self.round).map(|_| (node, loss)));
         }
-        self.saturation.update(self.report.is_saturated, PROOF_ROUNDS, self.round);
-        judgement.is_saturated = self.saturation.proven_at.is_some();
         judgement.own = Symptoms(self.report.symptoms);
-        let heard = || self.peers.values().filter(|peer| peer.report(self.round).is_some());
-        let on_all = |loss| heard().next().is_some() && heard().all(|peer| peer.symptoms().any(loss));
-        judgement.loses_on_all_links = [Symptoms::SOME_LOSS_IN, Symptoms::SOME_LOSS_OUT].map(on_all);
-        judgement.loses_more_on_all_links = [Symptoms::MORE_LOSS_IN, Symptoms::MORE_LOSS_OUT].map(on_all);
+        let (finding, links) = &mut self.congestion;
+        finding.update(!seen.congested.is_empty(), PROOF_ROUNDS, self.round);
+        if !seen.congested.is_empty() {
+            links.clone_from(seen.congested);
+        }
+        if finding.proven_at.is_some() {
+            judgement.congested.clone_from(links);
+        }
 
         // A node sends no probes while it is down or starting.
         let reports: Vec<&NodeReport> = self.peers.values().filter_map(|it| it.report(self.round)).collect();
         let is_running = |node: &NodeId, symptoms: Symptoms| {
-            let hears = |it: &&NodeReport| {
-                it.peers.get(&node.0).is_none_or(|it| !Symptoms(*it).any(Symptoms::UDP_IN))
-            };
+            let hears = |it: &&NodeReport| !it.of(*node).any(Symptoms::UDP_IN);
             !symptoms.any(Symptoms::UDP_IN)
                 || reports.iter().any(hears)
                 || self.peers.get(node).is_some_and(Peer::is_connected_since_probe)
@@ -391,6 +395,13 @@ fn failed_links(reports: &BTreeMap<NodeId, &NodeReport>, symptoms: Symptoms) -> 
         }
     }
     links
+}
+
+impl NodeReport {
+    /// Returns what the sender finds wrong with `peer`.
+    fn of(&self, peer: NodeId) -> Symptoms {
+        Symptoms(self.peers.get(&peer.0).copied().unwrap_or(0))
+    }
 }
 
 impl Finding {

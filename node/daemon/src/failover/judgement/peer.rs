@@ -8,7 +8,8 @@ use crate::failover::probe::Probe;
 use crate::proto::NodeReport;
 
 /// The symptoms that a node measures itself. Those of the other direction are in the peer's report.
-const MEASURED: [Symptoms; 6] = [
+const MEASURED: [Symptoms; 7] = [
+    Symptoms::NO_VOTE_OUT,
     Symptoms::TCP_OUT,
     Symptoms::LARGE_TCP_OUT,
     Symptoms::LARGE_UDP_IN,
@@ -60,21 +61,27 @@ impl Peer {
     }
 
     /// Combines the measurements of both ends. TCP counts as failed until the first `echo` has succeeded.
-    pub fn on_round(&mut self, (me, peer): (NodeId, NodeId), seen: Observations<'_>, round: u64) {
+    pub fn on_round(
+        &mut self,
+        (me, peer): (NodeId, NodeId),
+        seen: Observations<'_>,
+        is_congested: bool,
+        round: u64,
+    ) {
         let mut echo = seen.echoes.get(&peer).copied().unwrap_or(Symptoms::TCP_OUT);
         self.is_connected_since_probe &= echo == Symptoms::NONE;
         self.failed_echo_rounds = if echo == Symptoms::NONE { 0 } else { self.failed_echo_rounds + 1 };
         // A takeover would move the load too. If the log stalls as well, that is a symptom of its own.
-        if seen.is_saturated || self.report(round).is_some_and(|report| report.is_saturated) {
-            self.link.on_saturation();
-            echo = Symptoms::NO_VOTE.when(self.failed_echo_rounds >= PROOF_ROUNDS);
+        if is_congested {
+            self.link.on_congestion();
+            echo = Symptoms::NO_VOTE_OUT.when(self.failed_echo_rounds >= PROOF_ROUNDS);
         }
-        let mut symptoms = self.link.symptoms(round) | echo;
+        let mut symptoms = self.link.symptoms(round) | echo | Symptoms::CONGESTED.when(is_congested);
         let has_lost_large =
             self.failure.finding.proven_at.is_some() && self.failure.symptoms.any(Symptoms::LARGE_UDP_IN);
         symptoms |= Symptoms::LARGE_UDP_IN.when(has_lost_large && !self.link.carries_all_large());
         if let Some(report) = self.report(round) {
-            let theirs = Symptoms(report.peers.get(&me.0).copied().unwrap_or(0));
+            let theirs = report.of(me);
             MEASURED.into_iter().for_each(|kind| symptoms |= theirs.only(kind).reversed());
             symptoms |= Symptoms(report.symptoms).only(Symptoms::OWN);
         }
@@ -93,7 +100,7 @@ impl Peer {
             return self.symptoms;
         }
         self.symptoms.only(Symptoms::DOWN | Symptoms::NO_VOTE)
-            | Symptoms::NO_VOTE.when(self.symptoms.any(Symptoms::TCP))
+            | Symptoms::NO_VOTE_OUT.when(self.symptoms.any(Symptoms::TCP))
     }
 
     /// Returns all symptoms, even of a peer that runs an older release.

@@ -19,8 +19,8 @@ impl Symptoms {
     pub const APPLY: Symptoms = Symptoms(1 << 3);
     /// The failure detector finds the peer silent, isolated or gone.
     pub const DOWN: Symptoms = Symptoms(1 << 4);
-    /// TCP to the peer fails, but an older release or a saturated device excuses that. The peer counts for no majority.
-    pub const NO_VOTE: Symptoms = Symptoms(1 << 5);
+    /// Load causes the link's loss, and hides whether it works. It neither accuses a node nor shows that one is better.
+    pub const CONGESTED: Symptoms = Symptoms(1 << 5);
     /// A thread of the peer hangs, and it has not withdrawn, for example because it does not hear a successor.
     pub const HUNG: Symptoms = Symptoms(1 << 6);
 
@@ -38,11 +38,14 @@ impl Symptoms {
     /// The link loses a little, or is too new to tell. This is no fault, but it does not prove that another link is worse.
     pub const SOME_LOSS_IN: Symptoms = Symptoms(1 << 18);
     pub const SOME_LOSS_OUT: Symptoms = Symptoms(1 << 19);
-    /// It loses more than a little, also if a saturated device excuses that.
+    /// It loses more than a little, also if congestion excuses that.
     pub const MORE_LOSS_IN: Symptoms = Symptoms(1 << 20);
     pub const MORE_LOSS_OUT: Symptoms = Symptoms(1 << 21);
+    /// TCP fails, but an older release or congestion excuses that. The two ends are no majority for each other.
+    pub const NO_VOTE_IN: Symptoms = Symptoms(1 << 22);
+    pub const NO_VOTE_OUT: Symptoms = Symptoms(1 << 23);
 
-    const INBOUND: u32 = 0x15_5500;
+    const INBOUND: u32 = 0x55_5500;
 
     /// What a node reports of itself.
     pub const OWN: Symptoms =
@@ -64,6 +67,8 @@ impl Symptoms {
     pub const FAULTS: Symptoms = Self::union(&[Self::SEVERE, Self::DEGRADED]);
     pub const SOME_LOSS: Symptoms = Self::union(&[Self::SOME_LOSS_IN, Self::SOME_LOSS_OUT]);
     pub const MORE_LOSS: Symptoms = Self::union(&[Self::MORE_LOSS_IN, Self::MORE_LOSS_OUT]);
+    pub const NO_VOTE: Symptoms = Self::union(&[Self::NO_VOTE_IN, Self::NO_VOTE_OUT]);
+    pub const ANY_LOSS: Symptoms = Self::union(&[Self::SOME_LOSS, Self::MORE_LOSS, Self::DEGRADED]);
     /// Packets that the observer relays to the peer may be lost.
     pub const RELAY: Symptoms = Self::union(&[Self::UDP_OUT, Self::LARGE_UDP_OUT, Self::LOSS_OUT]);
 

@@ -30,6 +30,7 @@ enum Defect {
     Serving(NodeId),
     /// The node runs an older release.
     Old(NodeId),
+    /// Its links lose one probe in three, and it measures them as congested.
     Saturated(NodeId),
 }
 
@@ -71,7 +72,8 @@ impl Judges {
         self.round += 1;
         let has = |defect| defects.contains(&defect);
         for (from, to) in ALL.into_iter().flat_map(|from| ALL.map(|to| (from, to))) {
-            let is_lost = |one_in: u64| has(Loss(from, to, one_in)) && self.round.is_multiple_of(one_in);
+            let loses = |one_in| has(Loss(from, to, one_in)) || one_in == 3 && has(Saturated(to));
+            let is_lost = |one_in: u64| loses(one_in) && self.round.is_multiple_of(one_in);
             if from == to || has(Udp(from, to)) || [3, 20, 31].into_iter().any(is_lost) {
                 continue;
             }
@@ -120,7 +122,7 @@ impl Judges {
                 is_available: true,
                 serves: has(Serving(me)),
                 is_hung: has(Hung(me)),
-                is_saturated: has(Saturated(me)),
+                congested: &ALL.into_iter().filter(|peer| *peer != me && has(Saturated(me))).collect(),
                 needs_no_relay: false,
                 growth_ms: 0,
             };
@@ -188,9 +190,29 @@ fn lossy_node_is_found_beside_slight_loss_and_stays_faulty_beside_more() {
 }
 
 #[test]
-fn saturated_node_is_no_vote_for_a_leader_whose_tcp_to_it_fails() {
-    let judgements = Judges::new(false).run(2 * ROUNDS, &[Saturated(C), Tcp(A, B), Tcp(A, C)]);
-    assert!(judgements.values().all(|it| it.faulty.keys().eq([&A])), "{judgements:?}");
+fn congested_link_accuses_no_node_and_makes_none_a_better_leader() {
+    let leader_cut = [Tcp(A, B), Tcp(A, C)];
+    type Case<'a> = (&'a str, bool, NodeId, &'a [Defect], &'a [NodeId], Option<NodeId>);
+    let cases: [Case<'_>; 7] = [
+        ("a follower", false, C, &[], &[], None),
+        ("the leader", false, A, &[], &[], None),
+        ("beside a faulty link of the leader", false, C, &[Tcp(A, B)], &[B], None),
+        ("beside a faulty follower", false, C, &[Tcp(A, B), Tcp(C, B)], &[B], None),
+        ("beside a faulty leader", false, C, &leader_cut, &[A], None),
+        ("the same with the lower ID", false, B, &leader_cut, &[A], None),
+        ("beside that and a witness", true, B, &leader_cut, &[A], None),
+    ];
+    for (what, has_witness, saturated, defects, faulty, next_leader) in cases {
+        let defects = [defects, &[Saturated(saturated)]].concat();
+        for (node, judgement) in Judges::new(has_witness).run(2 * ROUNDS, &defects) {
+            let found = Vec::from_iter(judgement.faulty.into_keys());
+            assert_eq!(
+                (&found[..], judgement.next_leader),
+                (faulty, next_leader),
+                "{what}, judged by {node}"
+            );
+        }
+    }
 }
 
 #[test]

@@ -9,9 +9,6 @@ use raft::state::{NodeId, State, addresses};
 use crate::failover::judgement::{Fault, Symptoms};
 use crate::failover::monitor::PeerMonitor;
 
-const SATURATED: &str =
-    "all links of this node lose frames under a high load (a saturated device, or a cable)";
-
 /// Runs until the peer monitor stops.
 pub async fn watch(cluster: Cluster, monitor: PeerMonitor, observe: Observe) {
     let mut changes = monitor.subscribe();
@@ -41,7 +38,14 @@ pub async fn watch(cluster: Cluster, monitor: PeerMonitor, observe: Observe) {
         let is_explained = |peer: NodeId| [me, peer].iter().any(|end| judgement.faulty.contains_key(end));
         let links = judgement.lasting.iter().filter(|(peer, _)| !is_explained(**peer));
         let links = links.map(|(peer, symptoms)| describe(&state, me, *peer, *symptoms));
-        let texts: Vec<String> = links.chain(judgement.is_saturated.then(|| SATURATED.to_owned())).collect();
+        let congested: Vec<String> = judgement.congested.iter().map(|peer| name(&state, *peer)).collect();
+        let congestion = (!congested.is_empty()).then(|| {
+            format!(
+                "frames to or from {} are lost under a high load (a saturated device or uplink, or a cable)",
+                congested.join(", ")
+            )
+        });
+        let texts: Vec<String> = links.chain(congestion).collect();
         observe.check(HealthCode::LinkFaulty, !texts.is_empty(), || texts.join("; "));
     }
 }
