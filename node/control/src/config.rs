@@ -196,20 +196,24 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
     async fn handle(&self, call: call::ConfigRollback) -> ControlResult<api::ConfigApplied> {
         let call::ConfigRollback { revision } = call;
         self.catch_up().await?;
-        let target = self.config_source(Some(revision))?;
-        let change = Change::new(self, target.source.clone(), CrlRemoval::Refused).await?;
+        let source = self.config_source(Some(revision))?.source;
+        // Only the undo of the last change asks for the certificate that it has replaced.
+        let is_undo = self.config_source(None)?.about.revision <= revision.saturating_add(1);
+        let (source, mut notices) =
+            if is_undo { (source, Vec::new()) } else { keep_renewed(self, source).await? };
+        let change = Change::new(self, source.clone(), CrlRemoval::Refused).await?;
         // A revision that came after the check may have revoked a certificate.
         let checked = Some(change.previous);
         let sets_key = |it: &api::ConfigChange| {
             it.new.is_some() && it.key.starts_with("authorities.") && it.key.ends_with(".key")
         };
         let restores_key = change.changes.iter().any(sets_key);
-        let notices = Vec::from_iter(restores_key.then(|| {
+        notices.extend(restores_key.then(|| {
             "if the CA's directory has issued certificates without the cluster, run `pontoon pki list --dir DIR`, \
              or the cluster cannot revoke them"
                 .to_owned()
         }));
-        change.commit(self, notices, |_| self.config_apply(target.source, None, None, checked)).await
+        change.commit(self, notices, |_| self.config_apply(source, None, None, checked)).await
     }
 }
 

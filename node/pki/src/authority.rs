@@ -1,10 +1,11 @@
 //! Creates a CA, and signs certificates and CRLs with it. docs/clients/pki.md gives the reason for each field.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use crypto::Secret;
-use crypto::certificate::{Certificate, Credential, CredentialError, IssuerId};
+use crypto::certificate::{Certificate, Credential, CredentialError, IssuerId, RevocationList};
 use crypto::container::{Contents, pem};
 use crypto::rng::{OsRng, Rng as _};
 use node_api::error::UserError;
@@ -130,19 +131,24 @@ impl Authority {
         })
     }
 
-    /// Returns a CRL in PEM with the revoked ones of `records`. It lasts as long as the CA, because it is a file that
-    /// nothing refreshes.
-    pub fn crl(&self, records: &[IssuedCertificate], now_s: u64) -> Result<Secret, UserError> {
+    /// Returns a CRL in PEM with the revoked ones of `records`, and with all that this CA has revoked in the file `previous`.
+    /// It lasts as long as the CA, because it is a file that nothing refreshes.
+    pub fn crl(
+        &self,
+        records: &[IssuedCertificate],
+        previous: &[u8],
+        now_s: u64,
+    ) -> Result<Secret, UserError> {
         let time = |seconds| date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
-        let revoked = |record: &IssuedCertificate| {
-            Some(RevokedCertParams {
-                serial_number: SerialNumber::from_slice(&record.serial),
-                revocation_time: time(record.revoked_at?),
-                reason_code: None,
-                invalidity_date: None,
-            })
+        let recorded = records.iter().filter_map(|it| Some((it.serial.clone(), it.revoked_at?)));
+        let revoked: BTreeMap<Vec<u8>, u64> = self.revoked_in(previous).into_iter().chain(recorded).collect();
+        let entry = |(serial, revoked_at): (Vec<u8>, u64)| RevokedCertParams {
+            serial_number: SerialNumber::from(serial),
+            revocation_time: time(revoked_at),
+            reason_code: None,
+            invalidity_date: None,
         };
-        let revoked_certs: Vec<RevokedCertParams> = records.iter().filter_map(revoked).collect();
+        let revoked_certs: Vec<RevokedCertParams> = revoked.into_iter().map(entry).collect();
         let params = CertificateRevocationListParams {
             this_update: time(now_s.saturating_sub(BACKDATE_S)),
             next_update: time(self.expires_at(now_s)?),
@@ -156,6 +162,18 @@ impl Authority {
                 .map_or(KeyIdMethod::Sha256, KeyIdMethod::PreSpecified),
         };
         Ok(pem("X509 CRL", params.signed_by(&self.issuer).map_err(signing_error)?.der()))
+    }
+
+    /// Returns the serial numbers and revocation times in a file of this CA's CRLs, and none for any other file.
+    fn revoked_in(&self, file: &[u8]) -> Vec<(Vec<u8>, u64)> {
+        let mut revoked = Vec::new();
+        for list in RevocationList::parse_all(file, &self.chain[..1]).unwrap_or_default() {
+            let Ok((_, crl)) = x509_parser::parse_x509_crl(list.as_der()) else { continue };
+            revoked.extend(crl.iter_revoked_certificates().map(|it| {
+                (it.serial().to_bytes_be(), it.revocation_date.timestamp().try_into().unwrap_or(0))
+            }));
+        }
+        revoked
     }
 
     fn expires_at(&self, now_s: u64) -> Result<u64, UserError> {

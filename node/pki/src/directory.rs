@@ -101,11 +101,14 @@ impl Directory {
         Ok(issued)
     }
 
-    /// Adds records and revocations, and writes a new CRL.
+    /// Adds records and revocations, and writes a new CRL. That keeps the entries of the old one, which may have no record.
     pub fn record(&mut self, records: &[IssuedCertificate], now_s: u64) -> Result<(), UserError> {
         self.records = merged(&self.records, records);
+        let path = self.path.join(CRL);
+        let previous = if files::exists(&path) { read(&path)? } else { Vec::new().into() };
+        let crl = self.authority.crl(&self.records, without_bom(&previous), now_s)?;
         // The CRL first: a record that is not marked yet can be revoked again.
-        files::write(&self.path.join(CRL), self.authority.crl(&self.records, now_s)?.as_bytes(), PUBLIC)?;
+        files::write(&path, crl.as_bytes(), PUBLIC)?;
         self.save()
     }
 

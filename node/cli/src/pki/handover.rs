@@ -81,8 +81,46 @@ pub fn around_apply<T>(
     result
 }
 
+/// Gives `directory` and the cluster that has or had its key each other's records. `known` is the cluster's whole list.
+///
+/// A renewal repeats the names of a record. So a command that `signs` with a directory does not take the daemon's word
+/// for an earlier handover, and copies only revocations to one without a mark.
+pub(super) fn exchange(
+    directory: &mut Directory,
+    known: &ClusterCertificates,
+    signs: bool,
+    context: &Context,
+) -> Result<(), UserError> {
+    to_cluster(&directory.records, known, context)?;
+    let is_trusted = directory.cluster.is_some() || !signs;
+    if is_trusted {
+        mark(&directory.path, context);
+    }
+    let issuer = hex::encode(directory.authority.id().0);
+    let own: BTreeSet<_> = directory.records.iter().map(|it| (&it.serial, it.revoked_at.is_some())).collect();
+    let listed = known.certificates.iter().filter(|it| it.issuer == issuer);
+    let mut new: Vec<_> =
+        listed.map(record::from_json).collect::<Result<_, _>>().map_err(UserError::failed)?;
+    new.retain(|it| {
+        let is_revoked = it.revoked_at.is_some();
+        let is_known = own.contains(&(&it.serial, true)) || own.contains(&(&it.serial, is_revoked));
+        !is_known && (is_trusted || is_revoked)
+    });
+    if !new.is_empty() {
+        warn_unless_copied(directory.record(&new, now_s()), context);
+    }
+    Ok(())
+}
+
+/// The directory's copy outlasts a lost cluster, but a full disk must not block a revocation.
+pub(super) fn warn_unless_copied(copied: Result<(), UserError>, context: &Context) {
+    if let Err(error) = copied {
+        context.out.warn(&format!("warning: only the cluster has all records: {}", error.what));
+    }
+}
+
 /// Gives the cluster the records and revocations that `known`, its whole list, lacks.
-pub(super) fn to_cluster(
+fn to_cluster(
     records: &[IssuedCertificate],
     known: &ClusterCertificates,
     context: &Context,
@@ -135,27 +173,6 @@ pub fn mark(dir: &Path, context: &Context) {
             dir.display()
         ));
     }
-}
-
-/// Copies the cluster's records to a directory that signs for it, for its CRL and for renewals. Returns all of that CA.
-pub(super) fn to_directory(
-    directory: &mut Directory,
-    known: &ClusterCertificates,
-) -> Result<Vec<IssuedCertificate>, UserError> {
-    let issuer = hex::encode(directory.authority.id().0);
-    let listed = known.certificates.iter().filter(|it| it.issuer == issuer);
-    let all: Vec<_> = listed.map(record::from_json).collect::<Result<_, _>>().map_err(UserError::failed)?;
-    // A renewal repeats the names of a record. A daemon that was never given the key must not choose them.
-    let is_trusted = |it: &&IssuedCertificate| directory.cluster.is_some() || it.revoked_at.is_some();
-    let own: BTreeSet<_> = directory.records.iter().map(|it| (&it.serial, it.revoked_at.is_some())).collect();
-    let is_new = |it: &&IssuedCertificate| {
-        !own.contains(&(&it.serial, true)) && !own.contains(&(&it.serial, it.revoked_at.is_some()))
-    };
-    let new: Vec<_> = all.iter().filter(is_trusted).filter(is_new).cloned().collect();
-    if !new.is_empty() {
-        directory.record(&new, now_s())?;
-    }
-    Ok(all)
 }
 
 /// Explains why a directory that was handed over does not serve in place of its cluster.

@@ -18,7 +18,7 @@ use node_api::text::abridged;
 use node_api::{CertificateRequest, ClusterCertificates};
 use node_control::call;
 use node_control::wire::{HexSecret, IssueReply};
-use node_pki::directory::{self, Directory};
+use node_pki::directory::Directory;
 use node_pki::{Issued, record};
 use raft_state::IssuedCertificate;
 use serde::Serialize;
@@ -92,12 +92,7 @@ impl Store {
             let known = list_beside(&directory, context)?;
             let issuer = hex::encode(directory.authority.id().0);
             if known.issuer.as_ref() == Some(&issuer) {
-                handover::to_cluster(&directory.records, &known, context)?;
-                handover::mark(&directory.path, context);
-                // The directory outlasts a lost cluster, but a full disk must not block a revocation.
-                if let Err(error) = handover::to_directory(&mut directory, &known) {
-                    context.out.warn(&format!("warning: only the cluster has all records: {}", error.what));
-                }
+                handover::exchange(&mut directory, &known, false, context)?;
                 same_dir = Some(directory.path);
             } else if known.issuer.is_some() && dir.is_none() {
                 context.out.warn(&format!(
@@ -121,12 +116,9 @@ impl Store {
                 // Earlier releases did not mark a handover.
                 let is_shared = directory.cluster.is_some() || handover::has_ca(&known, &issuer);
                 if is_shared {
-                    handover::to_cluster(&directory.records, &known, context)?;
+                    handover::exchange(&mut directory, &known, purpose == Purpose::Issue, context)?;
                 }
-                let of_cluster = handover::to_directory(&mut directory, &known)?;
-                let others = if purpose == Purpose::Issue { &[][..] } else { &of_cluster };
-                let mut records = directory::merged(&directory.records, others);
-                records.retain(is_wanted);
+                let records = directory.records.iter().filter(|it| is_wanted(it)).cloned().collect();
                 let backing = Backing::Directory { directory: Box::new(directory), is_shared };
                 return Ok(Store { backing, records });
             }
@@ -201,18 +193,17 @@ impl Store {
     /// Stores records that have a `revoked_at`.
     pub fn revoke(&mut self, revoked: &[IssuedCertificate], context: &Context) -> Result<(), UserError> {
         self.record_in_cluster(revoked, context)?;
-        match &mut self.backing {
+        let copied = match &mut self.backing {
             Backing::Directory { directory, .. } => directory.record(revoked, now_s()),
             Backing::Cluster { dir, .. } => {
-                let copied = dir.iter().try_for_each(|dir| Directory::open(dir)?.record(revoked, now_s()));
-                if let Err(error) = copied {
-                    context
-                        .out
-                        .warn(&format!("warning: only the cluster has the revocation: {}", error.what));
-                }
-                Ok(())
+                dir.iter().try_for_each(|dir| Directory::open(dir)?.record(revoked, now_s()))
             }
+        };
+        if !self.is_in_cluster() {
+            return copied;
         }
+        handover::warn_unless_copied(copied, context);
+        Ok(())
     }
 
     fn record_in_cluster(&self, records: &[IssuedCertificate], context: &Context) -> Result<(), UserError> {

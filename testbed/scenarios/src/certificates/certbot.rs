@@ -66,8 +66,10 @@ fn issue_and_renew(env: &TestEnv) -> Result {
     }
     ensure!(sh("cat bob/files/gw.pem")? != sh("cat carol/files/gw.pem")?, "the certificate was not renewed");
     let base = &cluster.node(other).json(&["status"])?["config_revision"];
-    let output = sh(&format!("pontoon config apply bob/gateway.toml --base {base}"))?;
-    ensure!(output.contains("is older than the certificate in force"), "{output}");
+    for command in [format!("apply bob/gateway.toml --base {base}"), format!("rollback $(({base} - 2))")] {
+        let output = sh(&format!("pontoon config {command}"))?;
+        ensure!(output.contains("is older than the certificate in force"), "{output}");
+    }
     losses.finish(env, cluster, vec![probe])?;
     expect_same_sas(client, &before)
 }

@@ -148,6 +148,12 @@ fn handover(env: &TestEnv) -> Result {
     expect_script(&cluster, edge, "pontoon pki renew dan", 1, &["every certificate of dan is revoked"])?;
     let count = "openssl crl -noout -text -in pki/ca.crl | grep -c 'Serial Number' | sed s/^/revoked=/";
     expect_script(&cluster, edge, count, 0, &["revoked=3"])?;
+    // A directory without a mark gets all records at once, and its CRL keeps an entry of which no store knows.
+    let unmarked = "mkdir old; cp pki/ca.pem pki/ca.key old; pontoon --socket /none pki --dir old issue eve; \
+        pontoon --socket /none pki --dir old revoke eve; rm old/issued.json; pontoon pki --dir old list";
+    expect_script(&cluster, edge, unmarked, 0, &[])?;
+    expect_script(&cluster, edge, "cat old/in-cluster old/issued.json", 0, &["robert"])?;
+    expect_script(&cluster, edge, &count.replace("pki/", "old/"), 0, &["revoked=4"])?;
     expect_refusal_without_daemon(&mut cluster, &["pontoon pki issue carol"])?;
 
     cluster.stop(edge)?;
