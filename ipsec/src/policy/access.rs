@@ -109,6 +109,11 @@ impl Rules {
         name != EVERYONE && self.number(name).is_some()
     }
 
+    /// Returns true if a rule names the group `name`.
+    pub fn has_rule_for(&self, name: &str) -> bool {
+        self.number(name).is_some_and(|group| self.of_group.contains_key(&group))
+    }
+
     pub fn permit(self: &Arc<Rules>, peer: &Peer<'_>) -> Permit {
         let mut groups: Vec<usize> =
             peer.groups.iter().chain(&[EVERYONE]).filter_map(|name| self.number(name)).collect();

@@ -101,14 +101,17 @@ impl Directory {
         Ok(issued)
     }
 
-    /// Adds records and revocations, and writes a new CRL. That keeps the entries of the old one, which may have no record.
+    /// Adds records and revocations. A new CRL keeps the entries of the old one, which may have no record.
     pub fn record(&mut self, records: &[IssuedCertificate], now_s: u64) -> Result<(), UserError> {
         self.records = merged(&self.records, records);
         let path = self.path.join(CRL);
-        let previous = if files::exists(&path) { read(&path)? } else { Vec::new().into() };
-        let crl = self.authority.crl(&self.records, without_bom(&previous), now_s)?;
+        let has_crl = files::exists(&path);
         // The CRL first: a record that is not marked yet can be revoked again.
-        files::write(&path, crl.as_bytes(), PUBLIC)?;
+        if !has_crl || records.iter().any(|it| it.revoked_at.is_some()) {
+            let previous = if has_crl { read(&path)? } else { Vec::new().into() };
+            let crl = self.authority.crl(&self.records, without_bom(&previous), now_s)?;
+            files::write(&path, crl.as_bytes(), PUBLIC)?;
+        }
         self.save()
     }
 
@@ -126,7 +129,7 @@ pub fn hand_over(path: &Path, cluster: &str) -> Result<(), UserError> {
 }
 
 /// Returns the records of one CA from two stores, oldest first. A certificate is revoked if either store says so.
-pub fn merged(own: &[IssuedCertificate], others: &[IssuedCertificate]) -> Vec<IssuedCertificate> {
+fn merged(own: &[IssuedCertificate], others: &[IssuedCertificate]) -> Vec<IssuedCertificate> {
     let mut all = own.to_vec();
     let mut positions: BTreeMap<&[u8], usize> = own.iter().map(|it| &it.serial[..]).zip(0..).collect();
     for other in others {

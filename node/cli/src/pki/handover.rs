@@ -175,6 +175,28 @@ pub fn mark(dir: &Path, context: &Context) {
     }
 }
 
+/// Fails if `directory` was handed over to another cluster than the one that has `known`. A rebuilt cluster may have the
+/// same name, but lacks the records.
+pub(super) fn check_cluster(
+    directory: &Directory,
+    known: &ClusterCertificates,
+    context: &Context,
+) -> Result<(), UserError> {
+    if directory.cluster.is_none() {
+        return Ok(());
+    }
+    let is_rebuilt = directory.records.iter().any(|it| it.expires_at >= now_s())
+        && !has_ca(known, &hex::encode(directory.authority.id().0));
+    let cause = if context.call(call::Status)?.cluster != directory.cluster {
+        "this node is not a member of that cluster"
+    } else if is_rebuilt {
+        "this node's cluster has that name, but none of the records"
+    } else {
+        return Ok(());
+    };
+    Err(needs_cluster(directory, UserError::failed(cause)))
+}
+
 /// Explains why a directory that was handed over does not serve in place of its cluster.
 pub(super) fn needs_cluster(directory: &Directory, cause: UserError) -> UserError {
     let (path, cluster) = (directory.path.display(), directory.cluster.as_deref().unwrap_or_default());

@@ -99,10 +99,7 @@ impl Store {
                     "note: using the cluster's authority; add --dir {DEFAULT_DIR} for the other CA"
                 ));
             } else {
-                if directory.cluster.is_some() && context.call(call::Status)?.cluster != directory.cluster {
-                    let cause = UserError::failed("this node is not a member of that cluster");
-                    return Err(handover::needs_cluster(&directory, cause));
-                }
+                handover::check_cluster(&directory, &known, context)?;
                 let is_other = |it: &IssuedCertificate| {
                     hex::encode(it.issuer) != issuer && it.revoked_at.is_none() && it.expires_at >= now_s()
                 };
@@ -183,27 +180,31 @@ impl Store {
         }
         let IssueReply::Issued { record, pem: HexSecret(pem) } =
             context.slow_call(call::IssueCertificate { request: request.clone() }, TIMEOUT)?;
-        Ok(Issued {
-            record: record::from_json(&record).map_err(UserError::failed)?,
-            contents: Contents::open(pem.as_bytes(), None)
-                .map_err(|why| UserError::failed("the daemon sent an unexpected reply").why(why))?,
-        })
+        let record = record::from_json(&record).map_err(UserError::failed)?;
+        handover::warn_unless_copied(self.record_in_directory(std::slice::from_ref(&record)), context);
+        let contents = Contents::open(pem.as_bytes(), None)
+            .map_err(|why| UserError::failed("the daemon sent an unexpected reply").why(why))?;
+        Ok(Issued { record, contents })
     }
 
     /// Stores records that have a `revoked_at`.
     pub fn revoke(&mut self, revoked: &[IssuedCertificate], context: &Context) -> Result<(), UserError> {
         self.record_in_cluster(revoked, context)?;
-        let copied = match &mut self.backing {
-            Backing::Directory { directory, .. } => directory.record(revoked, now_s()),
-            Backing::Cluster { dir, .. } => {
-                dir.iter().try_for_each(|dir| Directory::open(dir)?.record(revoked, now_s()))
-            }
-        };
+        let recorded = self.record_in_directory(revoked);
         if !self.is_in_cluster() {
-            return copied;
+            return recorded;
         }
-        handover::warn_unless_copied(copied, context);
+        handover::warn_unless_copied(recorded, context);
         Ok(())
+    }
+
+    fn record_in_directory(&mut self, records: &[IssuedCertificate]) -> Result<(), UserError> {
+        match &mut self.backing {
+            Backing::Directory { directory, .. } => directory.record(records, now_s()),
+            Backing::Cluster { dir, .. } => {
+                dir.iter().try_for_each(|dir| Directory::open(dir)?.record(records, now_s()))
+            }
+        }
     }
 
     fn record_in_cluster(&self, records: &[IssuedCertificate], context: &Context) -> Result<(), UserError> {

@@ -153,6 +153,8 @@ fn handover(env: &TestEnv) -> Result {
         pontoon --socket /none pki --dir old revoke eve; rm old/issued.json; pontoon pki --dir old list";
     expect_script(&cluster, edge, unmarked, 0, &[])?;
     expect_script(&cluster, edge, "cat old/in-cluster old/issued.json", 0, &["robert"])?;
+    let rebuilt = "pontoon pki init --dir lost; pontoon pki --dir lost issue fay; cp pki/in-cluster lost; pontoon pki --dir lost list";
+    expect_script(&cluster, edge, rebuilt, 1, &["none of the records"])?;
     expect_script(&cluster, edge, &count.replace("pki/", "old/"), 0, &["revoked=4"])?;
     expect_refusal_without_daemon(&mut cluster, &["pontoon pki issue carol"])?;
 

@@ -64,7 +64,8 @@ fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> Control
             return Err(error.hint("pontoon user list"));
         }
     }
-    let unknown = managed.into_iter().flat_map(|it| &it.groups).filter(|group| !gateway.access.knows(group));
+    let unknown =
+        managed.into_iter().flat_map(|it| &it.groups).filter(|group| !gateway.access.has_rule_for(group));
     notices.extend(unknown.map(|group| format!("no rule names the user's group {group}")));
     let mut connections = Vec::new();
     for (name, groups) in memberships {

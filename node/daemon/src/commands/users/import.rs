@@ -60,7 +60,7 @@ fn prepare(
     {
         let name = parse_name(&name)?;
         let groups = settings.groups.as_deref().unwrap_or_default();
-        let known = groups.iter().filter(|group| gateway.access.knows(group)).count();
+        let known = groups.iter().filter(|group| gateway.access.has_rule_for(group)).count();
         if groups_split_at_spaces && known > 0 && known < groups.len() {
             return Err(UserError::usage(format!(
                 "the groups of {name} may be the words of one name; nothing was changed"

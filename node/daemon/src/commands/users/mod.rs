@@ -221,7 +221,8 @@ async fn commit(cluster: &Cluster, command: Command, name: Option<&UserName>) ->
 fn unknown_groups(changes: &[ChangeUser], gateway: &Gateway) -> Vec<String> {
     let groups: BTreeSet<&String> =
         changes.iter().flat_map(|it| it.settings.groups.iter().flatten()).collect();
-    let unknown: Vec<String> = groups.into_iter().filter(|it| !gateway.access.knows(it)).cloned().collect();
+    let unknown: Vec<String> =
+        groups.into_iter().filter(|it| !gateway.access.has_rule_for(it)).cloned().collect();
     let noun = if unknown.len() == 1 { "group" } else { "groups" };
     let notice = format!("no access rule names the {noun} {}", abridged(&unknown, USER_GROUPS_MAX, ", "));
     if unknown.is_empty() { Vec::new() } else { vec![notice] }
