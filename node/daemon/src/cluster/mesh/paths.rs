@@ -179,8 +179,10 @@ impl PathSelector {
             let state = match path.missed {
                 _ if defects(path) > least => PathState::Down,
                 ..SUSPECT_ROUNDS => PathState::Up,
-                missed if missed * self.probe_ms < DOWN_MS => PathState::Suspect,
-                _ => PathState::Down,
+                missed if missed * self.probe_ms >= DOWN_MS => PathState::Down,
+                // If all paths lose probes, a few misses in a row are chance.
+                missed if missed < SUSPECT_ROUNDS + u64::from(fewest / 3) => PathState::Up,
+                _ => PathState::Suspect,
             };
             path.small.end_round(true);
             path.good = if state == PathState::Up { path.good + 1 } else { 0 };
@@ -329,6 +331,18 @@ mod tests {
                 selector.end_round(|_, _, state| changes.push(state));
             }
             assert_eq!(changes, expected, "{responses:?}");
+        }
+    }
+
+    #[test]
+    fn paths_that_lose_equally_stay_up() {
+        let addresses = ["10.1.0.2:1", "10.2.0.2:1"].map(|address| address.parse().unwrap());
+        let mut selector = PathSelector::new(&addresses, 15);
+        for round in 0..500 {
+            (0..2)
+                .filter(|path| round % 8 / 2 != *path)
+                .for_each(|path| selector.on_response(addresses[path]));
+            selector.end_round(|_, _, state| assert!(round < 64, "{state:?} in round {round}"));
         }
     }
 
