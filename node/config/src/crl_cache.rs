@@ -28,6 +28,8 @@ pub const CRL_LEN_MAX: usize = 16 << 20;
 const FOLDER: &str = "revocations";
 /// The most CRLs that are kept for one URL. Normally there is one.
 const LISTS_MAX: usize = 4;
+/// The longest wait for a CRL to reach the disk.
+const SAVE_WAIT: Duration = Duration::from_secs(1);
 /// The extension of the file that holds the learned source of a CRL. Earlier releases read no other.
 const POINT_EXTENSION: &str = "point";
 /// The file with the learned OCSP responders and distribution points. It has a folder of its own, which `retain` leaves
@@ -46,6 +48,8 @@ struct Inner {
     dir: Option<PathBuf>,
     /// In the order of arrival, except that an older CRL of another series comes first.
     entries: Mutex<BTreeMap<String, Vec<CachedCrl>>>,
+    /// Held while CRLs are written.
+    saving: Mutex<()>,
     learned: LearnedPoints,
     responders: LearnedPoints,
     statuses: Statuses,
@@ -282,14 +286,26 @@ impl CrlCache {
         was_early: bool,
     ) -> Result<StoreOutcome, CrlRejection> {
         let outcome = self.verify_and_insert(url, bytes, cas, was_early)?;
-        if outcome == StoreOutcome::New
-            && let Some(file) = self.file(url)
-            && let Err(error) = self.save_lists(url, &file).and_then(|()| self.save_point(url, &file))
-        {
-            // Not fatal: the other nodes also have the CRL.
-            tracing::warn!(%error, file = %file.display(), "cannot save CRL to disk");
+        if let Some(file) = self.file(url).filter(|_| outcome == StoreOutcome::New) {
+            self.save(url.to_owned(), file);
         }
         Ok(outcome)
+    }
+
+    /// Writes the CRLs of `url`. A stalled disk must not keep them from taking effect, so this waits only for `SAVE_WAIT`.
+    fn save(&self, url: String, file: PathBuf) {
+        // The other nodes also have the CRL.
+        let warn = |error: std::io::Error| tracing::warn!(%error, "cannot save CRL to disk");
+        let (cache, (running, ended)) = (self.clone(), std::sync::mpsc::channel::<()>());
+        let write = move || {
+            let _turn = cache.0.saving.lock();
+            cache.save_lists(&url, &file).and_then(|()| cache.save_point(&url, &file)).unwrap_or_else(warn);
+            drop(running);
+        };
+        match std::thread::Builder::new().name("crl-save".into()).spawn(write) {
+            Ok(_) => _ = ended.recv_timeout(SAVE_WAIT),
+            Err(error) => warn(error),
+        }
     }
 
     fn save_lists(&self, url: &str, crl_file: &Path) -> std::io::Result<()> {

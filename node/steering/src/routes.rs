@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use ipsec::policy::Network;
@@ -18,6 +19,7 @@ use node_config::networks::masked;
 use node_datapath::transit::TunnelRoutes;
 use node_io::netlink::{Address, Netlink, NetlinkError, ROUTE_PROTOCOL, Route, RouteEntry, Via};
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 use super::bypass::Bypass;
 use super::guard::{Guard, Policy};
@@ -39,6 +41,9 @@ const LEGACY_PROTOCOL: u8 = 80;
 /// Requests that are sent before their acknowledgements are read. These must fit the socket's receive buffer.
 const BATCH_MAX: usize = 30;
 
+/// The longest wait for the saved guard to reach the disk.
+const SAVE_WAIT: Duration = Duration::from_secs(1);
+
 /// The routes and the guard of this node.
 #[derive(Debug)]
 pub struct RouteManager {
@@ -52,6 +57,8 @@ pub struct RouteManager {
     /// The directory of the saved guard, and the content of that file if it is known.
     data_dir: Option<PathBuf>,
     saved: Option<SavedGuard>,
+    /// A write of that file that has not ended.
+    saving: Option<JoinHandle<io::Result<SavedGuard>>>,
     networks: Vec<Network>,
     source: Source,
     plan: RoutePlan,
@@ -97,6 +104,7 @@ impl RouteManager {
             config,
             data_dir: None,
             saved: None,
+            saving: None,
             networks: Vec::new(),
             source: Source::Unknown,
             plan: RoutePlan::default(),
@@ -370,11 +378,16 @@ impl RouteManager {
         Ok(local)
     }
 
+    /// A stalled disk must not hold up a revision, so a write that takes long is left to a later `repair`.
     async fn save(&mut self, next: SavedGuard) -> io::Result<()> {
         let Some(data_dir) = self.data_dir.clone() else { return Ok(()) };
         self.saved = None;
-        let written = tokio::task::spawn_blocking(move || next.write(&data_dir).map(|()| next));
-        self.saved = Some(written.await.map_err(io::Error::other)??);
+        let wait = if self.saving.is_some() { Duration::ZERO } else { SAVE_WAIT };
+        let write = move || next.write(&data_dir).map(|()| next);
+        let saving = self.saving.get_or_insert_with(|| tokio::task::spawn_blocking(write));
+        let Ok(written) = tokio::time::timeout(wait, saving).await else { return Ok(()) };
+        self.saving = None;
+        self.saved = Some(written.map_err(io::Error::other)??);
         Ok(())
     }
 
