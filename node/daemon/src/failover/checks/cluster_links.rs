@@ -2,6 +2,8 @@
 //!
 //! There are two signs. A full queue delays the probes of the links that lose most, and not those of the links that lose
 //! nothing. Without a queue, most links lose in one direction, and the device's rate explains that (`onset`).
+//!
+//! A limit in bytes may drop only large frames. A link to a witness carries none, so it shows nothing by being clean.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -54,6 +56,7 @@ impl ClusterLinks {
     pub fn round(
         &mut self,
         losses: &Losses,
+        is_witness: impl Fn(NodeId) -> bool,
         round_trips_ms: &BTreeMap<NodeId, u64>,
         traffic: impl FnOnce() -> Option<[u64; 2]>,
     ) -> BTreeSet<NodeId> {
@@ -66,18 +69,22 @@ impl ClusterLinks {
         let worst = losses.values().map(|it| Level::of(*it)).max().unwrap_or(Level::Clean);
         let bytes =
             (worst > Level::Clean || self.rounds.is_multiple_of(SAMPLE_ROUNDS)).then(traffic).flatten();
-        let is_full = [(0, Symptoms::MORE_LOSS_IN), (1, Symptoms::MORE_LOSS_OUT)]
-            .map(|(at, loss)| self.onsets[at].round(is_on_most_links(losses, loss), bytes.map(|it| it[at])));
+        let mut of_gateways = losses.clone();
+        of_gateways.retain(|node, _| !is_witness(*node));
+        let is_full = [(0, Symptoms::MORE_LOSS_IN), (1, Symptoms::MORE_LOSS_OUT)].map(|(at, loss)| {
+            self.onsets[at].round(is_on_most_links(&of_gateways, loss), bytes.map(|it| it[at]))
+        });
         let may_start_in_queue =
             self.rounds <= FIRST_ROUNDS && round_trips_ms.values().all(|ms| ms * 1_000 >= SLOW_QUEUE_US);
 
         let delays_us = self.measure_delays(losses, round_trips_ms);
-        let least_delay_us = |level| at_level(level).filter_map(|node| delays_us.get(&node).copied()).min();
-        let harmless_us = least_delay_us(Level::Clean).unwrap_or(0);
+        let delay_us = |node: NodeId| delays_us.get(&node).copied();
+        let clean = at_level(Level::Clean).filter(|node| !is_witness(*node));
+        let harmless_us = clean.filter_map(delay_us).min().unwrap_or(0);
         let is_queue = |us: u64| self.is_queue(us.saturating_sub(harmless_us));
-        let has_queue = least_delay_us(worst).is_some_and(is_queue);
+        let has_queue = at_level(worst).filter_map(delay_us).min().is_some_and(is_queue);
         let is_congested = |node: &NodeId| {
-            let is_behind_queue = has_queue && delays_us.get(node).copied().is_none_or(is_queue);
+            let is_behind_queue = has_queue && delay_us(*node).is_none_or(is_queue);
             is_behind_queue || may_start_in_queue || is_full.contains(&true)
         };
         at_level(Level::Slight).chain(at_level(Level::Lossy)).filter(is_congested).collect()
@@ -137,13 +144,13 @@ mod tests {
     const SOME: Symptoms = Symptoms::SOME_LOSS_IN;
     const MORE: Symptoms = Symptoms::MORE_LOSS_IN;
 
-    /// Runs rounds with these losses and round trips to the peers 0, 1 and so on, and returns the last result.
+    /// Runs rounds with these losses and round trips to the peers 0, 1 and so on, and returns the last result. Peer 3 is a witness.
     fn run(links: &mut ClusterLinks, rounds: u64, peers: &[(Symptoms, u64)], rate: u64) -> Vec<u64> {
         let losses = (0..).map(NodeId).zip(peers.iter().map(|it| it.0)).collect();
         let round_trips = (0..).map(NodeId).zip(peers.iter().map(|it| it.1)).collect();
         let round = |_| {
             let received = links.rounds * rate;
-            links.round(&losses, &round_trips, || Some([received, 0]))
+            links.round(&losses, |node| node.0 == 3, &round_trips, || Some([received, 0]))
         };
         Vec::from_iter((0..rounds).map(round)).pop().unwrap().iter().map(|node| node.0).collect()
     }
@@ -170,6 +177,18 @@ mod tests {
             let mut links = ClusterLinks::new(Duration::from_millis(200));
             run(&mut links, 2 * FIRST_ROUNDS, &[(NONE, 1), (NONE, 1), (NONE, 25)], rate);
             assert_eq!(run(&mut links, 5, &peers, rate), expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn clean_link_to_a_witness_hides_no_congestion() {
+        for (peers, rate, expected) in [
+            ([(MORE, 20), (MORE, 20), (MORE, 20), (NONE, 20)], 5 * RATE_MIN, &[0, 1, 2][..]),
+            ([(MORE, 1), (MORE, 1), (NONE, 1), (NONE, 1)], 25 * RATE_MIN, &[0, 1]),
+        ] {
+            let mut links = ClusterLinks::new(Duration::from_millis(200));
+            run(&mut links, 2 * FIRST_ROUNDS, &[(NONE, 1); 4], rate);
+            assert_eq!(run(&mut links, 5, &peers, rate), expected);
         }
     }
 

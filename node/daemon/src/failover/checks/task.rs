@@ -152,9 +152,15 @@ impl Checks {
         self.round += 1;
         let judgement = self.ctx.monitor.judgement();
         let round_trips = self.ctx.monitor.take_shortest_round_trips();
-        let congested = self.links.round(&judgement.losses, &round_trips, || self.network.cluster_traffic());
-        self.ctx.monitor.set_congested(congested);
         let (state, me) = (self.ctx.cluster.state(), self.ctx.cluster.node());
+        let is_witness = |node| state.members().is_witness(node);
+        let traffic = || self.network.cluster_traffic();
+        self.ctx.monitor.set_congested(self.links.round(
+            &judgement.losses,
+            is_witness,
+            &round_trips,
+            traffic,
+        ));
         let is_alive = |member: &&Member| self.ctx.monitor.state(member.id) == Some(PeerState::Alive);
         let others: Vec<&Member> = state.members().gateways().filter(is_alive).collect();
         self.addresses.retain(|node, (incarnation, _)| state.members().is_running(*node, *incarnation));

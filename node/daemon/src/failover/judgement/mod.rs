@@ -70,8 +70,6 @@ pub struct Judgement {
     pub own: Symptoms,
     /// The `Symptoms::ANY_LOSS` of its link to each peer that sends reports.
     pub losses: BTreeMap<NodeId, Symptoms>,
-    /// The links that it measures as congested, once that has lasted.
-    pub congested: BTreeSet<NodeId>,
     /// What it finds wrong with the links to running peers, once it has lasted.
     pub lasting: BTreeMap<NodeId, Symptoms>,
     /// The links to the leader and to its working voters are proven.
@@ -132,8 +130,6 @@ pub struct Judge {
     served_at: u64,
     report: NodeReport,
     blames: BTreeMap<NodeId, Blame>,
-    /// The finding that links are congested, and the last ones that were.
-    congestion: (Finding, BTreeSet<NodeId>),
     /// The last known leader, and the finding that another node should lead.
     leader: (Option<NodeId>, Finding),
     /// The round until which each of these nodes is passed over.
@@ -225,7 +221,7 @@ impl Judge {
 
         self.blame(seen, leader, (comparison.as_ref(), &undecided), &mut judgement);
         judgement.next_leader = self.choose_leader(leader, comparison.as_ref());
-        self.describe_links(seen, &mut judgement);
+        self.describe_links(&mut judgement);
         let may_serve = !members.is_witness(self.me) && voters.iter().any(|set| set.contains(&self.me));
         judgement.is_taken_out =
             judgement.faulty.contains_key(&self.me) && may_serve && self.report.serves_nothing;
@@ -349,7 +345,7 @@ impl Judge {
         Some(best)
     }
 
-    fn describe_links(&mut self, seen: Observations<'_>, judgement: &mut Judgement) {
+    fn describe_links(&mut self, judgement: &mut Judgement) {
         for (&node, peer) in &self.peers {
             let faults = peer.symptoms().only(Symptoms::FAULTS | Symptoms::NO_VOTE);
             judgement.peers.extend((faults != Symptoms::NONE).then_some((node, faults)));
@@ -357,14 +353,6 @@ impl Judge {
             judgement.losses.extend(peer.report(self.round).map(|_| (node, loss)));
         }
         judgement.own = Symptoms(self.report.symptoms);
-        let (finding, links) = &mut self.congestion;
-        finding.update(!seen.congested.is_empty(), PROOF_ROUNDS, self.round);
-        if !seen.congested.is_empty() {
-            links.clone_from(seen.congested);
-        }
-        if finding.proven_at.is_some() {
-            judgement.congested.clone_from(links);
-        }
 
         // A node sends no probes while it is down or starting.
         let reports: Vec<&NodeReport> = self.peers.values().filter_map(|it| it.report(self.round)).collect();
@@ -381,7 +369,8 @@ impl Judge {
         for (node, peer) in &mut self.peers {
             let found = failing.get(node).copied();
             let limit = PROOF_ROUNDS + 2 * peer.growth_ms().max(self.round_ms) / self.round_ms;
-            judgement.lasting.extend(peer.lasting(found, limit, self.round).map(|it| (*node, it)));
+            let lasting = peer.lasting(found, limit, self.round).or(peer.lasting_loss(self.round));
+            judgement.lasting.extend(lasting.map(|it| (*node, it)));
         }
     }
 }

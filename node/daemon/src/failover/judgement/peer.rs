@@ -21,6 +21,9 @@ const MEASURED: [Symptoms; 7] = [
 /// The rounds without a fault that prove a link with some loss. `Link` remembers half as many, so one lucky sample does not.
 const FAULTLESS_ROUNDS: u64 = 256;
 
+/// The rounds after which a loss that is no fault is reported. By chance, a loss of 2 % looks like more for a shorter time.
+const LOSS_ROUNDS: u64 = 4 * PROOF_ROUNDS;
+
 #[derive(Debug, Default)]
 pub struct Peer {
     pub link: Link,
@@ -37,6 +40,8 @@ pub struct Peer {
     /// TCP has worked since the last probe, so the process that sent it still runs.
     is_connected_since_probe: bool,
     failure: Failure,
+    /// The finding of a loss that is no fault, and all its symptoms so far.
+    loss: (Finding, Symptoms),
 }
 
 /// The finding that the link fails.
@@ -120,6 +125,15 @@ impl Peer {
             *symptoms = found.unwrap_or(*symptoms);
         }
         finding.update(found.is_some(), limit, round);
+        finding.proven_at.map(|_| *symptoms)
+    }
+
+    /// Counts a round, and returns the symptoms of a loss that has lasted, even if it is no fault.
+    pub fn lasting_loss(&mut self, round: u64) -> Option<Symptoms> {
+        let found = self.symptoms().only(Symptoms::MORE_LOSS | Symptoms::CONGESTED);
+        let (finding, symptoms) = &mut self.loss;
+        finding.update(found.any(Symptoms::MORE_LOSS), LOSS_ROUNDS, round);
+        *symptoms = (*symptoms | found).when(finding.level > 0);
         finding.proven_at.map(|_| *symptoms)
     }
 

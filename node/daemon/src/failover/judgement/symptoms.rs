@@ -121,6 +121,14 @@ impl Symptoms {
         };
         let loss = direction(Self::LOSS_IN)
             .map(|way| format!("many frames {way} are lost (a cable, a switch port or congestion)"));
+        let lesser_loss = || {
+            let way = direction(Self::MORE_LOSS_IN)?;
+            Some(if self.any(Self::CONGESTED) {
+                format!("frames {way} are lost under a high load (a saturated device or uplink, or a cable)")
+            } else {
+                format!("some frames {way} are lost (a cable, a switch port or congestion)")
+            })
+        };
         let large = || {
             let way = direction(Self::LARGE_UDP_IN).or_else(|| direction(Self::LARGE_TCP_IN))?;
             Some(format!(
@@ -136,6 +144,7 @@ impl Symptoms {
             .or(loss)
             .or_else(large)
             .or_else(|| blocked("TCP", Self::TCP_IN))
+            .or_else(lesser_loss)
             .or_else(|| own(Self::ENTRIES, "receives no entries (a stalled connection, or no CPU time)"))
             .or_else(|| own(Self::PROPOSALS, "gets no answer to its proposals (a stalled connection)"))
             .or_else(|| own(Self::APPLY, "does not apply the log (swapping, or no CPU time)"));
@@ -186,6 +195,7 @@ mod tests {
             (S::TCP_IN.reversed(), "TCP port 7402 is blocked from a to b"),
             (S::TCP_IN | S::TCP_OUT, "TCP port 7401 is blocked between a and b"),
             (S::LARGE_UDP_IN | S::TCP_IN | S::TCP_OUT, "large frames from b to a are lost"),
+            (S::MORE_LOSS_OUT | S::CONGESTED, "frames from a to b are lost under a high load"),
             (S::LOSS_IN | S::LARGE_TCP_OUT, "many frames from b to a are lost"),
         ] {
             let text = symptoms.describe(("a", 7401), ("b", 7402));

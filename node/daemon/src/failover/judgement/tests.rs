@@ -305,6 +305,14 @@ fn node_that_is_connected_but_not_heard_has_faulty_links() {
 }
 
 #[test]
+fn loss_that_is_no_fault_is_reported_unless_it_is_slight() {
+    for (one_in, expected) in [(20, Some(&Symptoms::MORE_LOSS_IN)), (31, None)] {
+        let leader = Judges::new(false).run(4 * ROUNDS, &[Loss(C, A, one_in)]).remove(&A).unwrap();
+        assert_eq!((leader.lasting.get(&C), leader.faulty.len()), (expected, 0), "{one_in}");
+    }
+}
+
+#[test]
 fn loss_of_large_probes_ends_only_once_many_have_arrived() {
     let mut judges = Judges::new(false);
     judges.run(ROUNDS, &[Large(C, A)]);

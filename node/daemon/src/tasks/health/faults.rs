@@ -37,15 +37,8 @@ pub async fn watch(cluster: Cluster, monitor: PeerMonitor, observe: Observe) {
 
         let is_explained = |peer: NodeId| [me, peer].iter().any(|end| judgement.faulty.contains_key(end));
         let links = judgement.lasting.iter().filter(|(peer, _)| !is_explained(**peer));
-        let links = links.map(|(peer, symptoms)| describe(&state, me, *peer, *symptoms));
-        let congested: Vec<String> = judgement.congested.iter().map(|peer| name(&state, *peer)).collect();
-        let congestion = (!congested.is_empty()).then(|| {
-            format!(
-                "frames to or from {} are lost under a high load (a saturated device or uplink, or a cable)",
-                congested.join(", ")
-            )
-        });
-        let texts: Vec<String> = links.chain(congestion).collect();
+        let texts: Vec<String> =
+            links.map(|(peer, symptoms)| describe(&state, me, *peer, *symptoms)).collect();
         observe.check(HealthCode::LinkFaulty, !texts.is_empty(), || texts.join("; "));
     }
 }
