@@ -159,7 +159,7 @@ impl RevocationList {
         self.order() > other.order()
     }
 
-    fn contains(&self, serial: &[u8]) -> bool {
+    pub fn contains(&self, serial: &[u8]) -> bool {
         self.serials.binary_search_by(|known| (**known).cmp(serial)).is_ok()
     }
 

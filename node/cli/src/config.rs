@@ -20,7 +20,7 @@ use node_control::call;
 use node_control::config::{discards_settings, is_revision_conflict, revision_conflict};
 use node_control::is_unknown_request;
 
-use super::pki::handover::{self, CaKey};
+use super::pki::handover::{self, CaDirs};
 use super::setup::questions::Questions;
 use super::{Context, config_files};
 
@@ -99,14 +99,14 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
             context.finish(&diff, diff_text, |diff| change_rows(&diff.changes))
         }
         ConfigCommand::Apply { file, comment, base, if_revision } => {
-            let (source, ca_key) = load(&file, context)?;
+            let (source, ca_dirs) = load(&file, context)?;
             if base.or(if_revision).is_none() && std::io::stdin().is_terminal() {
                 confirm_if_outdated(&source, context)?;
             }
             let if_revision = base.or(if_revision);
             let call = call::ConfigApply { source: source.into(), comment, if_revision, exact: false };
             let apply = || context.slow_call(call, CHANGE_TIMEOUT);
-            match handover::around_apply(ca_key, context, apply) {
+            match handover::around_apply(ca_dirs, context, apply) {
                 Err(error) if base.is_some() => Err(base_error(error)),
                 result => print_applied(&result?, context),
             }
@@ -170,8 +170,10 @@ pub fn apply_exact(
 }
 
 pub fn print_applied(applied: &ConfigApplied, context: &Context) -> Result<Exit, UserError> {
-    // The rows have no place for them.
-    if context.out.format == Format::Tsv && !applied.notices.is_empty() {
+    // The rows have no place for them, and a script may discard the text.
+    let is_shown = context.out.format == Format::Json
+        || context.out.format != Format::Tsv && std::io::stdout().is_terminal();
+    if !is_shown && !applied.notices.is_empty() {
         context.out.warn(&notes(&applied.notices));
     }
     context.finish(applied, applied_text, |applied| change_rows(&applied.changes))
@@ -193,8 +195,8 @@ fn dialect(context: &Context) -> Result<Dialect, UserError> {
 }
 
 /// Reads and validates a file. Prints diagnostics to stderr and fails if there is an error. Also returns the
-/// directory with the key of the issuing CA.
-pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, Option<CaKey>), UserError> {
+/// directories of its CAs.
+pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, CaDirs), UserError> {
     let of_cluster = dialect(context);
     // Errors in the file are reported even without a daemon.
     let dialect = *of_cluster.as_ref().unwrap_or(&Dialect::LATEST);
@@ -241,8 +243,8 @@ pub fn load(path: &Path, context: &Context) -> Result<(GatewaySource, Option<CaK
             loaded.source.mark_path_rules();
         }
     }
-    let ca_key = loaded.gateway.as_ref().and_then(|gateway| CaKey::of(path, gateway));
-    Ok((loaded.source, ca_key))
+    let ca_dirs = CaDirs::of(path, &loaded.source, loaded.gateway.as_ref());
+    Ok((loaded.source, ca_dirs))
 }
 
 pub fn show(shown: &ConfigShown) -> String {

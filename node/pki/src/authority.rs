@@ -16,8 +16,8 @@ use rcgen::{
     Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_RSA_SHA256, RevokedCertParams, RsaKeySize,
     SerialNumber, date_time_ymd,
 };
-use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::{CertificateRevocationListDer, PrivateKeyDer};
 
 use super::names::{self, NAME_LEN_MAX};
 
@@ -26,6 +26,7 @@ pub const CA_DAYS: u32 = 7_300;
 pub const DAYS: u32 = 730;
 
 const DAY_S: u64 = 86_400;
+const CRL_LABEL: &str = "X509 CRL";
 /// Certificates and CRLs are valid from this long before they were made, for clients whose clocks are slow.
 const BACKDATE_S: u64 = 3_600;
 /// "IP security IKE intermediate", which Windows and older Apple clients look for.
@@ -131,8 +132,8 @@ impl Authority {
         })
     }
 
-    /// Returns a CRL in PEM with the revoked ones of `records`, and with all that this CA has revoked in the file `previous`.
-    /// It lasts as long as the CA, because it is a file that nothing refreshes.
+    /// Returns the successor of the file `previous`, in PEM. This CA's CRL gains the revoked ones of `records`, and lasts as
+    /// long as the CA, because nothing refreshes it. The CRLs of other CAs stay.
     pub fn crl(
         &self,
         records: &[IssuedCertificate],
@@ -141,7 +142,8 @@ impl Authority {
     ) -> Result<Secret, UserError> {
         let time = |seconds| date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
         let recorded = records.iter().filter_map(|it| Some((it.serial.clone(), it.revoked_at?)));
-        let revoked: BTreeMap<Vec<u8>, u64> = self.revoked_in(previous).into_iter().chain(recorded).collect();
+        let (mut revoked, others) = self.read_crls(previous);
+        revoked.extend(recorded);
         let entry = |(serial, revoked_at): (Vec<u8>, u64)| RevokedCertParams {
             serial_number: SerialNumber::from(serial),
             revocation_time: time(revoked_at),
@@ -161,19 +163,26 @@ impl Authority {
                 .clone()
                 .map_or(KeyIdMethod::Sha256, KeyIdMethod::PreSpecified),
         };
-        Ok(pem("X509 CRL", params.signed_by(&self.issuer).map_err(signing_error)?.der()))
+        let own = pem(CRL_LABEL, params.signed_by(&self.issuer).map_err(signing_error)?.der());
+        Ok([own.as_bytes(), &others].concat().into())
     }
 
-    /// Returns the serial numbers and revocation times in a file of this CA's CRLs, and none for any other file.
-    fn revoked_in(&self, file: &[u8]) -> Vec<(Vec<u8>, u64)> {
-        let mut revoked = Vec::new();
-        for list in RevocationList::parse_all(file, &self.chain[..1]).unwrap_or_default() {
-            let Ok((_, crl)) = x509_parser::parse_x509_crl(list.as_der()) else { continue };
+    /// Returns the serial numbers and revocation times in this CA's CRLs, and the file's other CRLs in PEM.
+    fn read_crls(&self, file: &[u8]) -> (BTreeMap<Vec<u8>, u64>, Vec<u8>) {
+        let (mut revoked, mut others) = (BTreeMap::new(), Vec::new());
+        // A file that is not in PEM is one CRL in DER.
+        for der in CertificateRevocationListDer::pem_slice_iter(file).flatten().chain([file.to_vec().into()])
+        {
+            let Ok((_, crl)) = x509_parser::parse_x509_crl(&der) else { continue };
+            if RevocationList::parse_all(&der, &self.chain[..1]).is_err() {
+                others.extend(pem(CRL_LABEL, &der).as_bytes());
+                continue;
+            }
             revoked.extend(crl.iter_revoked_certificates().map(|it| {
                 (it.serial().to_bytes_be(), it.revocation_date.timestamp().try_into().unwrap_or(0))
             }));
         }
-        revoked
+        (revoked, others)
     }
 
     fn expires_at(&self, now_s: u64) -> Result<u64, UserError> {

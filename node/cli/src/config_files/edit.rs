@@ -125,7 +125,7 @@ fn apply(
     let mut stdin = std::io::stdin().lock();
     let is_terminal = stdin.is_terminal();
     let mut questions = Questions::new(is_terminal.then_some(&mut stdin as &mut dyn BufRead));
-    let (source, ca_key) = loop {
+    let (source, ca_dirs) = loop {
         match load(&export.file, context) {
             Ok(loaded) => break loaded,
             Err(error) if error.exit != Exit::Usage => return Err(error),
@@ -150,7 +150,7 @@ fn apply(
         }
     }
     let apply = || apply_exact(&source, comment, base, context);
-    handover::around_apply(ca_key, context, apply).map(Some).map_err(base_error)
+    handover::around_apply(ca_dirs, context, apply).map(Some).map_err(base_error)
 }
 
 /// Creates the directory for the export, in memory if possible because it holds secrets.

@@ -20,8 +20,9 @@ pub fn export(dir: &Path, context: &Context) -> Result<Exit, UserError> {
     let Revision { revision, confirmed, source } = fetch(context, TIMEOUT)?;
     let (main, files) = directory::write(&source, dir)?;
     // `pki` accepts the exported key as a CA's directory, which has no records.
-    let (gateway, _) = examine(&source.relocated().unwrap_or(source), 0);
-    if let Some(ca_dir) = gateway.and_then(|gateway| handover::CaKey::of(&main, &gateway)?.dir) {
+    let source = source.relocated().unwrap_or(source);
+    let (gateway, _) = examine(&source, 0);
+    if let Some(ca_dir) = handover::CaDirs::of(&main, &source, gateway.as_ref()).of_key {
         handover::mark(&ca_dir, context);
     }
     let done = ConfigExported { revision, confirmed, file: main.display().to_string(), files };

@@ -13,8 +13,9 @@ use std::path::{Path, PathBuf};
 use ipsec::policy::Gateway;
 use node_api::error::UserError;
 use node_api::text::abridged;
-use node_api::{CertificateKind, ClusterCertificates};
-use node_control::call;
+use node_api::{CertificateKind, CertificateRecord, ClusterCertificates};
+use node_config::GatewaySource;
+use node_control::{call, is_unknown_request};
 use node_pki::directory::{self, Directory, IN_CLUSTER, RECORDS};
 use node_pki::{files, record};
 use raft_state::IssuedCertificate;
@@ -28,31 +29,53 @@ const RECORDS_PER_CALL: usize = 10_000;
 /// The most users that the warning of a late handover names.
 const NAMES_LISTED_MAX: usize = 100;
 
-/// The key of the issuing CA in a configuration.
-pub struct CaKey {
-    /// The key's directory, unless it is that of another CA.
-    pub dir: Option<PathBuf>,
+/// The directories of the CAs that a configuration names.
+pub struct CaDirs {
+    /// Whether the configuration has the key of an issuing CA.
+    has_key: bool,
+    /// The directory of that key, unless it is that of another CA.
+    pub of_key: Option<PathBuf>,
+    /// Those in which it names other files, such as the CRL.
+    others: BTreeSet<PathBuf>,
 }
 
-impl CaKey {
-    /// Returns the key that the configuration in the file `path` names.
-    pub fn of(path: &Path, gateway: &Gateway) -> Option<CaKey> {
-        let ca = gateway.issuing_ca.as_ref()?;
-        let key = Path::new(".").join(path.parent()?).join(&ca.key_file);
-        let dir = key.parent().filter(|dir| Directory::issuer(dir).is_none_or(|id| id == ca.id));
-        Some(CaKey { dir: dir.map(Path::to_owned) })
+impl CaDirs {
+    /// `path` is the file from which `source` was read.
+    pub fn of(path: &Path, source: &GatewaySource, gateway: Option<&Gateway>) -> CaDirs {
+        let dir_of = |file: &str| Some(Path::new(".").join(path.parent()?).join(file).parent()?.to_owned());
+        let ca = gateway.and_then(|it| it.issuing_ca.as_ref());
+        let of_key = ca.and_then(|ca| {
+            dir_of(&ca.key_file).filter(|dir| Directory::issuer(dir).is_none_or(|id| id == ca.id))
+        });
+        let mut others: BTreeSet<PathBuf> =
+            source.named_files().filter_map(|(file, _)| dir_of(file)).collect();
+        others.retain(|dir| Some(dir) != of_key.as_ref() && Directory::issuer(dir).is_some());
+        CaDirs { has_key: ca.is_some(), of_key, others }
     }
 }
 
-/// Runs `apply` for a revision that may name `key`. The records go first, so that a certificate that was revoked in the
+/// Runs `apply` for a revision that names `dirs`. The records go first, so that a certificate that was revoked in a
 /// directory is never accepted.
 pub fn around_apply<T>(
-    key: Option<CaKey>,
+    dirs: CaDirs,
     context: &Context,
     apply: impl FnOnce() -> Result<T, UserError>,
 ) -> Result<T, UserError> {
-    let Some(CaKey { dir }) = key else { return apply() };
-    let known = list(None, false, context)?;
+    for dir in &dirs.others {
+        match exchange_if_shared(dir, context) {
+            // A daemon of an older release does not know the call.
+            Err(error) if !is_unknown_request(&error) => context.out.warn(&format!(
+                "warning: cannot compare the records of {}: {}",
+                dir.display(),
+                error.what
+            )),
+            _ => {}
+        }
+    }
+    if !dirs.has_key {
+        return apply();
+    }
+    let (dir, known) = (dirs.of_key, list(None, false, context)?);
     let has_records = dir.as_ref().is_some_and(|dir| files::exists(&dir.join(RECORDS)));
     if !has_records && known.issuer.is_none() {
         context.out.warn(&format!(
@@ -61,14 +84,7 @@ pub fn around_apply<T>(
         ));
     }
     let Some(dir) = dir.as_deref() else { return apply() };
-    let is_new = Directory::issuer(dir).is_some_and(|id| !has_ca(&known, &hex::encode(id.0)));
-    if is_new && files::exists(&dir.join(IN_CLUSTER)) {
-        context.out.warn(&format!(
-            "warning: an earlier cluster had the records of the CA in {}, and what it issued or revoked is unknown here; \
-             restore its backup, or check `pontoon pki list` and revoke again",
-            dir.display()
-        ));
-    }
+    warn_of_earlier_cluster(dir, &known, context);
     // This keeps `pki issue` out of the directory.
     let _lock: Option<File> =
         (has_records || Directory::has_ca(dir)).then(|| directory::lock(dir)).transpose()?;
@@ -79,6 +95,26 @@ pub fn around_apply<T>(
         mark(dir, context);
     }
     result
+}
+
+fn exchange_if_shared(dir: &Path, context: &Context) -> Result<(), UserError> {
+    let known = list(None, false, context)?;
+    warn_of_earlier_cluster(dir, &known, context);
+    if Directory::issuer(dir).is_some_and(|id| has_ca(&known, &hex::encode(id.0))) {
+        exchange(&mut Directory::open(dir)?, &known, false, context)?;
+    }
+    Ok(())
+}
+
+fn warn_of_earlier_cluster(dir: &Path, known: &ClusterCertificates, context: &Context) {
+    let is_new = Directory::issuer(dir).is_some_and(|id| !has_ca(known, &hex::encode(id.0)));
+    if is_new && files::exists(&dir.join(IN_CLUSTER)) {
+        context.out.warn(&format!(
+            "warning: an earlier cluster had the records of the CA in {}, and what it issued or revoked is unknown here; \
+             restore its backup, or check `pontoon pki list` and revoke again",
+            dir.display()
+        ));
+    }
 }
 
 /// Gives `directory` and the cluster that has or had its key each other's records. `known` is the cluster's whole list.
@@ -144,7 +180,32 @@ fn to_cluster(
             abridged(&names, NAMES_LISTED_MAX, ", ")
         ));
     }
+    let missed = missed_by_revocations(records, &missing, known);
+    if !missed.is_empty() {
+        context.out.warn(&format!(
+            "warning: the CA's directory has revoked {}, but not a further certificate that the cluster had issued; \
+             run `pontoon pki revoke NAME`",
+            abridged(&missed, NAMES_LISTED_MAX, ", ")
+        ));
+    }
     Ok(())
+}
+
+/// Returns the names that a directory with `records` has revoked in `new`, without knowing of a valid certificate in `known`.
+fn missed_by_revocations(
+    records: &[IssuedCertificate],
+    new: &[CertificateRecord],
+    known: &ClusterCertificates,
+) -> Vec<String> {
+    let revoked = new.iter().filter(|it| it.revoked_at.is_some());
+    let revoked: BTreeSet<String> = revoked.map(|it| it.name.to_ascii_lowercase()).collect();
+    let own: BTreeSet<&[u8]> = records.iter().map(|it| &it.serial[..]).collect();
+    let listed = known.certificates.iter().filter_map(|it| record::from_json(it).ok());
+    let valid = listed.filter(|it| it.revoked_at.is_none() && it.expires_at >= now_s());
+    let unknown = valid.filter(|it| !own.contains(&it.serial[..]));
+    let names = unknown.flat_map(|it| [it.name].into_iter().chain(it.alternative_names));
+    let names: BTreeSet<String> = names.map(|name| name.to_ascii_lowercase()).collect();
+    names.intersection(&revoked).cloned().collect()
 }
 
 /// Returns whether the cluster issues from the CA with the ID `issuer`, or has records of it.

@@ -157,12 +157,27 @@ fn handover(env: &TestEnv) -> Result {
     expect_script(&cluster, edge, rebuilt, 1, &["none of the records"])?;
     expect_script(&cluster, edge, &count.replace("pki/", "old/"), 0, &["revoked=4"])?;
     expect_refusal_without_daemon(&mut cluster, &["pontoon pki issue carol"])?;
+    check_missed_revocation(&cluster, edge, &dir)?;
 
     cluster.stop(edge)?;
     let offline = "rm pki/in-cluster; pontoon pki issue carol";
     expect_script(&cluster, edge, offline, 0, &["the CA in the directory"])?;
     cluster.restart_and_wait(edge)?;
     check_late_handover(&cluster, edge, &dir)
+}
+
+/// A copy of the directory has revoked one of two certificates without the cluster, as an older release lets it.
+fn check_missed_revocation(cluster: &Cluster, edge: Edge, dir: &str) -> Result {
+    let expect = |script: &str, parts: &[&str]| expect_script(cluster, edge, script, 0, parts);
+    expect("pontoon pki issue gus; cp -r pki copy; rm copy/in-cluster; pontoon pki renew gus", &[])?;
+    expect("pontoon --socket /none pki --dir copy revoke gus; cp copy/ca.crl gus.crl", &[])?;
+    let with_crl = |file: &str| gateway_toml(dir, &format!("crl = \"{dir}/../{file}\""), "relaxed");
+    cluster.node(edge).apply(&with_crl("gus.crl"))?;
+    cluster.node(edge).wait_health("certificates-unrecorded", Some("a certificate of gus"), TIMEOUT)?;
+    std::fs::write(format!("{dir}/../copy.toml"), with_crl("copy/ca.crl")).context("copy.toml")?;
+    expect("pontoon config apply copy.toml", &["has revoked gus, but not a further certificate"])?;
+    cluster.node(edge).wait_health("certificates-unrecorded", None, TIMEOUT)?;
+    expect("pontoon pki revoke gus; pontoon pki list", &[]).map(drop)
 }
 
 /// A rollback gives the cluster the key, but not the record of `carol`, whom the offline directory has issued a certificate.
