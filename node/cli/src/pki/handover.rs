@@ -31,8 +31,8 @@ const NAMES_LISTED_MAX: usize = 100;
 
 /// The directories of the CAs that a configuration names.
 pub struct CaDirs {
-    /// Whether the configuration has the key of an issuing CA.
-    has_key: bool,
+    /// The ID of the CA whose key the configuration has.
+    issuer: Option<String>,
     /// The directory of that key, unless it is that of another CA.
     pub of_key: Option<PathBuf>,
     /// Those in which it names other files, such as the CRL.
@@ -50,7 +50,7 @@ impl CaDirs {
         let mut others: BTreeSet<PathBuf> =
             source.named_files().filter_map(|(file, _)| dir_of(file)).collect();
         others.retain(|dir| Some(dir) != of_key.as_ref() && Directory::issuer(dir).is_some());
-        CaDirs { has_key: ca.is_some(), of_key, others }
+        CaDirs { issuer: ca.map(|ca| hex::encode(ca.id.0)), of_key, others }
     }
 }
 
@@ -72,12 +72,10 @@ pub fn around_apply<T>(
             _ => {}
         }
     }
-    if !dirs.has_key {
-        return apply();
-    }
+    let Some(issuer) = dirs.issuer else { return apply() };
     let (dir, known) = (dirs.of_key, list(None, false, context)?);
     let has_records = dir.as_ref().is_some_and(|dir| files::exists(&dir.join(RECORDS)));
-    if !has_records && known.issuer.is_none() {
+    if !has_records && known.issuer.as_ref() != Some(&issuer) {
         context.out.warn(&format!(
             "note: the authority has no {RECORDS} beside its key, so the cluster cannot revoke earlier certificates; \
              `pontoon pki list --dir DIR` gives it the records of a directory"
@@ -89,10 +87,14 @@ pub fn around_apply<T>(
     let _lock: Option<File> =
         (has_records || Directory::has_ca(dir)).then(|| directory::lock(dir)).transpose()?;
     to_cluster(&directory::records(dir)?, &known, context)?;
+    // The mark goes first, because the revision may be committed although this command is interrupted or fails.
+    let was_marked = files::exists(&dir.join(IN_CLUSTER));
+    mark(dir, context);
     let result = apply();
-    // After some errors, the revision is committed.
-    if result.is_ok() || list(None, false, context).is_ok_and(|now| now.issuer != known.issuer) {
-        mark(dir, context);
+    let lacks_key = || list(None, true, context).is_ok_and(|now| now.issuer != Some(issuer));
+    if result.is_err() && !was_marked && lacks_key() {
+        // A mark that stays only makes `pki` ask for the cluster.
+        let _ = std::fs::remove_file(dir.join(IN_CLUSTER));
     }
     result
 }
@@ -129,9 +131,6 @@ pub(super) fn exchange(
 ) -> Result<(), UserError> {
     to_cluster(&directory.records, known, context)?;
     let is_trusted = directory.cluster.is_some() || !signs;
-    if is_trusted {
-        mark(&directory.path, context);
-    }
     let issuer = hex::encode(directory.authority.id().0);
     let own: BTreeSet<_> = directory.records.iter().map(|it| (&it.serial, it.revoked_at.is_some())).collect();
     let listed = known.certificates.iter().filter(|it| it.issuer == issuer);

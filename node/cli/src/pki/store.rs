@@ -93,6 +93,7 @@ impl Store {
             let issuer = hex::encode(directory.authority.id().0);
             if known.issuer.as_ref() == Some(&issuer) {
                 handover::exchange(&mut directory, &known, false, context)?;
+                handover::mark(&directory.path, context);
                 same_dir = Some(directory.path);
             } else if known.issuer.is_some() && dir.is_none() {
                 context.out.warn(&format!(
