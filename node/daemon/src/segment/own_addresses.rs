@@ -14,16 +14,19 @@ use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
 use crate::proto::{CloseStrandedRequest, CloseStrandedResponse};
 
-/// Returns the own addresses of all members. A silent node is down only once it has lost its segments, so that a
-/// suspicion on this node alone disturbs no peer.
+/// Returns the own addresses of all members. A silent or faulty node is down only once it has lost its segments, so that a
+/// suspicion on this node alone disturbs no peer. Until then, the others send no peers to a faulty one.
 pub(super) fn list(state: &State, monitor: &PeerMonitor) -> Vec<NodeAddress> {
+    let judgement = monitor.judgement();
     let state_of = |member: &Member| {
-        let is_silent = || monitor.state(member.id).is_some_and(|it| it != PeerState::Alive);
-        if state.segments().owned_by(member.id).next().is_none() && is_silent() {
+        let peer_state = monitor.state(member.id);
+        let is_silent = peer_state.is_some_and(|it| it != PeerState::Alive);
+        let is_faulty_peer = peer_state.is_some() && judgement.faulty.contains_key(&member.id);
+        if (is_silent || is_faulty_peer) && state.segments().owned_by(member.id).next().is_none() {
             NodeState::Down
         } else if member.cut_off {
             NodeState::CutOff
-        } else if member.draining != Draining::No {
+        } else if member.draining != Draining::No || is_faulty_peer {
             NodeState::Draining
         } else {
             NodeState::Serving
