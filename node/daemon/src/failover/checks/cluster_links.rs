@@ -3,7 +3,7 @@
 //! There are two signs. A full queue delays the probes of the links that lose most, and not those of the links that lose
 //! nothing. Without a queue, most links lose in one direction, and the device's rate explains that (`onset`).
 //!
-//! A limit in bytes may drop only large frames. A link to a witness carries none, so it shows nothing by being clean.
+//! A limit in bytes may drop only large frames. A link to a witness carries none, so it disproves no queue or rise by being clean.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,8 +47,8 @@ enum Level {
 
 impl ClusterLinks {
     pub fn new(round: Duration) -> ClusterLinks {
-        let (round_us, onsets) = (round.as_micros() as u64, [Onset::inbound(), Onset::default()]);
-        ClusterLinks { round_us, rounds: 0, onsets, empty_queue_us: BTreeMap::new() }
+        let round_us = round.as_micros() as u64;
+        ClusterLinks { round_us, rounds: 0, onsets: Default::default(), empty_queue_us: BTreeMap::new() }
     }
 
     /// Returns the peers whose links are congested. `round_trips_ms` has the shortest one of the round to each peer that has
@@ -71,9 +71,12 @@ impl ClusterLinks {
             (worst > Level::Clean || self.rounds.is_multiple_of(SAMPLE_ROUNDS)).then(traffic).flatten();
         let mut of_gateways = losses.clone();
         of_gateways.retain(|node, _| !is_witness(*node));
-        let is_full = [(0, Symptoms::MORE_LOSS_IN), (1, Symptoms::MORE_LOSS_OUT)].map(|(at, loss)| {
+        let has_risen = [(0, Symptoms::MORE_LOSS_IN), (1, Symptoms::MORE_LOSS_OUT)].map(|(at, loss)| {
             self.onsets[at].round(is_on_most_links(&of_gateways, loss), bytes.map(|it| it[at]))
         });
+        // Other traffic keeps the rate up beside a faulty gateway, so this weak sign needs the loss of a witness too.
+        let is_steady =
+            is_on_most_links(losses, Symptoms::MORE_LOSS_IN) && self.onsets[0].is_fast_and_steady();
         let may_start_in_queue =
             self.rounds <= FIRST_ROUNDS && round_trips_ms.values().all(|ms| ms * 1_000 >= SLOW_QUEUE_US);
 
@@ -85,7 +88,7 @@ impl ClusterLinks {
         let has_queue = at_level(worst).filter_map(delay_us).min().is_some_and(is_queue);
         let is_congested = |node: &NodeId| {
             let is_behind_queue = has_queue && delay_us(*node).is_none_or(is_queue);
-            is_behind_queue || may_start_in_queue || is_full.contains(&true)
+            is_behind_queue || may_start_in_queue || has_risen.contains(&true) || is_steady
         };
         at_level(Level::Slight).chain(at_level(Level::Lossy)).filter(is_congested).collect()
     }
@@ -181,14 +184,15 @@ mod tests {
     }
 
     #[test]
-    fn clean_link_to_a_witness_hides_no_congestion() {
-        for (peers, rate, expected) in [
-            ([(MORE, 20), (MORE, 20), (MORE, 20), (NONE, 20)], 5 * RATE_MIN, &[0, 1, 2][..]),
-            ([(MORE, 1), (MORE, 1), (NONE, 1), (NONE, 1)], 25 * RATE_MIN, &[0, 1]),
-        ] {
+    fn clean_link_to_a_witness_disproves_only_a_steady_rate() {
+        let (queue, no_queue) =
+            ([(MORE, 20), (MORE, 20), (MORE, 20), (NONE, 20)], [(MORE, 1), (MORE, 1), (NONE, 1), (NONE, 1)]);
+        for (peers, [before, after], expected) in
+            [(queue, [5, 5], &[0, 1, 2][..]), (no_queue, [1, 5], &[0, 1]), (no_queue, [25, 25], &[])]
+        {
             let mut links = ClusterLinks::new(Duration::from_millis(200));
-            run(&mut links, 2 * FIRST_ROUNDS, &[(NONE, 1); 4], rate);
-            assert_eq!(run(&mut links, 5, &peers, rate), expected);
+            run(&mut links, 2 * FIRST_ROUNDS, &[(NONE, 1); 4], before * RATE_MIN);
+            assert_eq!(run(&mut links, 5, &peers, after * RATE_MIN), expected);
         }
     }
 

@@ -25,7 +25,6 @@ const ONSET_ROUNDS: usize = 10;
 
 #[derive(Debug, Default)]
 pub struct Onset {
-    is_inbound: bool,
     round: u64,
     /// The rounds and values of the counter's readings, from the newest one that is `SAMPLE_ROUNDS` old.
     readings: VecDeque<(u64, u64)>,
@@ -41,8 +40,9 @@ pub struct Onset {
 }
 
 impl Onset {
-    pub fn inbound() -> Onset {
-        Onset { is_inbound: true, ..Onset::default() }
+    /// Returns whether the rate is high, and a loss has not lowered it.
+    pub fn is_fast_and_steady(&self) -> bool {
+        self.rate >= FAST_RATE.max(self.peak() / 100 * STEADY_PERCENT)
     }
 
     /// Returns the bytes per round, once the counter has been read twice.
@@ -68,7 +68,7 @@ impl Onset {
         }
         let late = std::mem::take(&mut self.lossless_rounds).min(ONSET_ROUNDS);
         self.lossless.truncate(self.lossless.len() - late);
-        let peak = self.lossless.iter().copied().max().unwrap_or(0);
+        let peak = self.peak();
         // A link that has carried that rate without loss since then was not full.
         let full = self.full_rate.filter(|full| peak < full / 100 * DISPROOF_PERCENT);
         let limit = (peak / 100 * RISE_PERCENT).min(full.map_or(u64::MAX, |full| full / 100 * FULL_PERCENT));
@@ -76,8 +76,11 @@ impl Onset {
         let is_explained = is_full && self.unexplained_rounds <= ONSET_ROUNDS;
         self.explained_rate = self.explained_rate.max(is_explained.then_some(self.rate));
         self.unexplained_rounds = if is_explained { 0 } else { self.unexplained_rounds + 1 };
-        let is_fast_and_steady = self.is_inbound && self.rate >= FAST_RATE.max(peak / 100 * STEADY_PERCENT);
-        is_explained || is_fast_and_steady
+        is_explained
+    }
+
+    fn peak(&self) -> u64 {
+        self.lossless.iter().copied().max().unwrap_or(0)
     }
 
     /// Measures the rate over at least `SAMPLE_ROUNDS`, so that a burst counts the same with and without loss.
@@ -127,19 +130,14 @@ mod tests {
     }
 
     #[test]
-    fn steady_rate_explains_a_loss_only_if_it_is_high_and_received() {
-        for (is_inbound, [before, after], expected) in [
-            (true, [25, 25], true),
-            (true, [30, 21], false),
-            (true, [15, 15], false),
-            (false, [25, 25], false),
-        ] {
-            let (mut onset, mut bytes) = (Onset { is_inbound, ..Onset::default() }, 0);
-            let results = (0..50).map(|at| {
+    fn only_a_high_rate_that_a_loss_does_not_lower_is_steady() {
+        for ([before, after], expected) in [([25, 25], true), ([30, 21], false), ([15, 15], false)] {
+            let (mut onset, mut bytes) = (Onset::default(), 0);
+            for at in 0..50 {
                 bytes += if at < 30 { before } else { after } * RATE_MIN;
-                onset.round(at >= 30, Some(bytes))
-            });
-            assert_eq!(Vec::from_iter(results)[49], expected, "{is_inbound}, {before}, {after}");
+                onset.round(at >= 30, Some(bytes));
+            }
+            assert_eq!(onset.is_fast_and_steady(), expected, "{before}, {after}");
         }
     }
 
