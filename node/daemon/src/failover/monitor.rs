@@ -149,8 +149,9 @@ impl PeerMonitor {
         let has_own_addresses = state.members().has_own_addresses(node);
         let has_bound_tunnels = if has_own_addresses { state.sas().count(owned()).ike > 0 } else { has_nat };
         let is_holder = !has_own_addresses && owned().any(|segment| segment == Segment(0));
+        let relays_for_others = is_holder || self.0.settings.get().is_some_and(ClusterSettings::is_external);
         let needs_relay = fault.needs_relay && !(has_own_addresses && has_nat);
-        let may_carry_traffic = !needs_relay || !fault.symptoms.stop_the_relay(is_holder);
+        let may_carry_traffic = !needs_relay || !fault.symptoms.stop_the_relay(relays_for_others);
         let is_draining = state.members().get(node).is_some_and(|member| member.draining != Draining::No);
         !(has_bound_tunnels && may_carry_traffic && fault.may_keep_tunnels) || is_draining
     }

@@ -371,12 +371,15 @@ impl Forwarding {
             observe.metrics().kernel_forwarding_peers(side.name(), self.peers.proven(side).len());
         }
         let owners = state.members().gateways().map(|it| it.id);
-        let mut owners =
+        let owners =
             owners.filter(|it| *it != self.cluster.node() && state.segments().owned_by(*it).next().is_some());
-        let proven = Vec::from_iter(self.forwarder.ports().iter().map(|(side, _)| self.peers.proven(side)));
-        let is_reached =
-            |node: NodeId| !proven.is_empty() && proven.iter().all(|nodes| nodes.contains_key(&node));
-        self.context.monitor.set_needs_no_relay(self.failure.is_none() && owners.all(is_reached));
+        let owners = Vec::from_iter(owners);
+        let needs_no_relay = |side: Ingress| {
+            let proven = self.peers.proven(side);
+            let forwards = self.failure.is_none() && self.forwarder.ports()[side].is_some();
+            self.context.ports.is_direct(side) || forwards && owners.iter().all(|it| proven.contains_key(it))
+        };
+        self.context.monitor.set_needs_no_relay(Ingress::ALL.into_iter().all(needs_no_relay));
         // In mode `external` the nodes need not share a link.
         for (side, port) in self.forwarder.ports().iter().filter(|(_, port)| port.mode == Mode::Announce) {
             for member in self.peers.blocked(side).filter_map(|node| state.members().get(node)) {

@@ -104,6 +104,12 @@ impl PortWatch {
         ])
     }
 
+    /// Returns whether each packet on `side` reaches its owner without the help of another node.
+    pub fn is_direct(&self, side: Ingress) -> bool {
+        let mode = PerSide([self.config.outside.mode, self.config.inside.mode])[side];
+        matches!(mode, Mode::SharedMac | Mode::Own)
+    }
+
     /// Waits for the reconciler's next pass.
     pub async fn changed(&mut self) {
         if self.devices.changed().await.is_err() {

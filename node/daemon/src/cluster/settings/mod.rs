@@ -26,6 +26,7 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The steering mode of a side with a hook. A node without one could not become the holder.
 const HOOKED: &str = "announce with a hook";
+const EXTERNAL: &str = "external";
 
 /// The name of a key, and a function that returns its value as a list.
 type Key = (&'static str, fn(&NodeSettings) -> &[String]);
@@ -107,6 +108,11 @@ impl ClusterSettings {
     /// Returns whether this node has a hook on either side.
     pub fn has_hook(&self) -> bool {
         self.own.outside_steering == HOOKED || self.own.inside_steering == HOOKED
+    }
+
+    /// Returns whether a router spreads the peers' packets over all nodes, so that each relays for the others.
+    pub fn is_external(&self) -> bool {
+        self.own.outside_steering == EXTERNAL
     }
 
     /// Returns the longest lease of any member, for which a takeover must wait while timing profiles differ.
@@ -233,7 +239,7 @@ fn side(link: &Link) -> (Vec<String>, String) {
         Steering::Announce if link.hook.is_some() => HOOKED,
         Steering::Announce => "announce",
         Steering::SharedMac => "shared-mac",
-        Steering::External => "external",
+        Steering::External => EXTERNAL,
         Steering::Own => "own",
     };
     (addresses.into_iter().collect(), steering.to_owned())

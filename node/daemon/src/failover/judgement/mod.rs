@@ -112,7 +112,7 @@ pub struct Observations<'a> {
     pub is_hung: bool,
     /// The peers whose links this node measures as congested.
     pub congested: &'a BTreeSet<NodeId>,
-    /// The kernel forwards to all other gateways.
+    /// On each side, packets reach their owners directly, or the kernel forwards them.
     pub needs_no_relay: bool,
     /// The time by which this node's lease exceeds the profile's.
     pub growth_ms: u64,

@@ -73,9 +73,9 @@ impl Symptoms {
     pub const RELAY: Symptoms = Self::union(&[Self::UDP_OUT, Self::LARGE_UDP_OUT, Self::LOSS_OUT]);
 
     /// Returns whether a node with these symptoms is of no use for relayed traffic. Its own tunnels prefer some loss to a
-    /// takeover that ends them, but a holder also relays for the tunnels of the healthy nodes.
-    pub fn stop_the_relay(self, is_holder: bool) -> bool {
-        self.any(Self::UDP | if is_holder { Self::DEGRADED } else { Self::LARGE_UDP })
+    /// takeover that ends them, but not if it also relays for the tunnels of the healthy nodes, as a holder does.
+    pub fn stop_the_relay(self, relays_for_others: bool) -> bool {
+        self.any(Self::UDP | if relays_for_others { Self::DEGRADED } else { Self::LARGE_UDP })
     }
 
     pub(super) const fn union(all: &[Symptoms]) -> Symptoms {
