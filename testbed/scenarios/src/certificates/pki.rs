@@ -152,7 +152,7 @@ fn handover(env: &TestEnv) -> Result {
     let unmarked = "mkdir old; cp pki/ca.pem pki/ca.key old; pontoon --socket /none pki --dir old issue eve; \
         pontoon --socket /none pki --dir old revoke eve; rm old/issued.json; pontoon pki --dir old list";
     expect_script(&cluster, edge, unmarked, 0, &[])?;
-    expect_script(&cluster, edge, "test ! -e old/in-cluster; cat old/issued.json", 0, &["robert"])?;
+    expect_script(&cluster, edge, "test ! -e old/in-cluster && cat old/issued.json", 0, &["robert"])?;
     let rebuilt = "pontoon pki init --dir lost; pontoon pki --dir lost issue fay; cp pki/in-cluster lost; pontoon pki --dir lost list";
     expect_script(&cluster, edge, rebuilt, 1, &["none of the records"])?;
     expect_script(&cluster, edge, &count.replace("pki/", "old/"), 0, &["revoked=4"])?;
