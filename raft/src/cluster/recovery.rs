@@ -22,6 +22,7 @@ use crate::continuity::rules::{
     Outlook, Polled, discount_ordinary_elections, era, era_of, first_term, next_era, outlook,
 };
 use crate::state::NodeId;
+use crate::store::Vote;
 use crate::transport::{Lane, Reply, Request, RequestVote};
 use crate::types::RaftStatus;
 
@@ -122,16 +123,19 @@ async fn poll(node: &Inner, status: &RaftStatus) -> (Outlook, u64) {
         status.voters.iter().filter(|voter| ![Some(me), node.raft.ignored_leader()].contains(&Some(**voter)));
     let answers = join_all(others.map(|voter| ask(*voter))).await;
     let mut known_era = era(status.term).max(era_of(last));
+    let is_stalled = node.raft.is_commit_stalled();
+    let own_leadership = Vote { term: status.term, node: me.0, committed: true };
     let own = Polled { last, integrity: Some(continuity.integrity()), granted: true };
     let mut polled = BTreeMap::from([(me, own)]);
     for (voter, answer) in answers.into_iter().flatten() {
         known_era = known_era.max(era(answer.vote.term));
-        polled.insert(
-            voter,
-            Polled { last: answer.last, integrity: answer.integrity, granted: answer.granted },
-        );
+        // A follower refuses a poll because of its leader's heartbeats, and those end with the leader's campaign.
+        let granted = answer.granted || is_stalled && answer.vote == own_leadership;
+        polled.insert(voter, Polled { last: answer.last, integrity: answer.integrity, granted });
     }
-    if node.raft.is_commit_stalled() {
+    // Every voter without a leader polls. One whose requests do not arrive cannot be elected, however good its log is.
+    let cannot_ask = |voter: &NodeId| *voter != me && !continuity.was_asked_by(*voter, node.timing.lag_max());
+    if is_stalled || polled.keys().any(cannot_ask) {
         discount_ordinary_elections(&mut polled);
     }
     (outlook(me, &status.voter_sets, &polled), known_era)

@@ -101,7 +101,7 @@ pub enum Outlook {
     NewEra { rank: u32 },
 }
 
-/// Amends a poll under a leader that cannot commit. If a voter waits to be verified, the intact ones have shown that they are
+/// Amends a poll under a leader that cannot commit, or beside a voter that cannot campaign. If a voter waits to be verified, the intact ones have shown that they are
 /// no working majority, so they count as unverified too.
 pub fn discount_ordinary_elections(polled: &mut BTreeMap<NodeId, Polled>) {
     if polled.values().any(|voter| voter.integrity == Some(Integrity::Unverified)) {

@@ -225,6 +225,7 @@ impl Links for SimLinks {
     fn detach(&self) {
         self.0.network.lock().detach(self.0.here);
         self.attachment().take();
+        self.calls().waiting.clear();
     }
 }
 

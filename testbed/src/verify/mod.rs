@@ -27,6 +27,18 @@ use self::run::{Run, Shard};
 use crate::suite::{Selection, Suite};
 use crate::{compose, distributions, fuzz, mutants, package, spec, tools};
 
+/// Simulations in which a majority needs a voter that has rebooted.
+const REBOOT_RUNS: [&str; 4] = [
+    // The leader has restarted.
+    "12039 --liveness --storm 4",
+    // Its heartbeats keep a majority of five, which cannot commit.
+    "21114 --liveness --storm 4",
+    // It restarts for the new era while a request to the faulty node is pending.
+    "21123 --single-fault",
+    // The voter with the best log cannot dial.
+    "21193 --single-fault",
+];
+
 /// Filters for nextest. The first two can run beside other work.
 const TESTS: &str = "not binary(scenarios) - group(exclusive)";
 const SCENARIOS: &str = "binary(scenarios) - group(exclusive)";
@@ -191,9 +203,8 @@ fn check_sources_and_simulate(run: &Run, options: Options) {
         run.step("simulated witness", || simulate("--witness"));
         run.step("simulated operators", || simulate("--operators --twice 0 --seeds 6"));
         run.step("simulated single faults", || simulate("--single-fault --twice 0 --seeds 43"));
-        // In the first of these seeds, a restarted leader has a majority only with a voter that has rebooted.
-        let lasting = "--liveness --storm 4 --twice 0 --from 12039 --seeds 12";
-        run.step("simulated lasting faults", || simulate(lasting));
+        run.step("simulated lasting faults", || simulate("--liveness --storm 4 --twice 0 --seeds 12"));
+        run.step("simulated reboots", || REBOOT_RUNS.into_iter().try_for_each(simulate));
         run.step("simulated hosts", || simulate("--rented"));
         run.step("simulation", || simulate("--storm 6 --twice 1 --seeds 50 --planted --mutants"));
     }
