@@ -3,7 +3,7 @@
 //! There are two signs. A full queue delays the probes of the links that lose most, and not those of the links that lose
 //! nothing. Without a queue, most links lose in one direction, and the device's rate explains that (`onset`).
 //!
-//! A limit in bytes may drop only large frames. A link to a witness carries none, so it disproves no queue or rise by being clean.
+//! A limit in bytes may drop only large frames. A link to a witness carries none, so being clean disproves only the loss of small ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -69,10 +69,11 @@ impl ClusterLinks {
         let worst = losses.values().map(|it| Level::of(*it)).max().unwrap_or(Level::Clean);
         let bytes =
             (worst > Level::Clean || self.rounds.is_multiple_of(SAMPLE_ROUNDS)).then(traffic).flatten();
-        let mut of_gateways = losses.clone();
-        of_gateways.retain(|node, _| !is_witness(*node));
+        let loses_small = losses.values().any(|it| it.any(Symptoms::SMALL_LOSS));
+        let mut telling = losses.clone();
+        telling.retain(|node, loss| !is_witness(*node) || loses_small && *loss == Symptoms::NONE);
         let has_risen = [(0, Symptoms::MORE_LOSS_IN), (1, Symptoms::MORE_LOSS_OUT)].map(|(at, loss)| {
-            self.onsets[at].round(is_on_most_links(&of_gateways, loss), bytes.map(|it| it[at]))
+            self.onsets[at].round(is_on_most_links(&telling, loss), bytes.map(|it| it[at]))
         });
         // Other traffic keeps the rate up beside a faulty gateway, so this weak sign needs the loss of a witness too.
         let is_steady =
@@ -184,12 +185,18 @@ mod tests {
     }
 
     #[test]
-    fn clean_link_to_a_witness_disproves_only_a_steady_rate() {
+    fn clean_link_to_a_witness_disproves_only_a_steady_rate_or_the_loss_of_small_frames() {
+        let small = (MORE | Symptoms::SMALL_LOSS_IN, 1);
+        let beside = |witness| [small, small, (NONE, 1), (witness, 1)];
         let (queue, no_queue) =
             ([(MORE, 20), (MORE, 20), (MORE, 20), (NONE, 20)], [(MORE, 1), (MORE, 1), (NONE, 1), (NONE, 1)]);
-        for (peers, [before, after], expected) in
-            [(queue, [5, 5], &[0, 1, 2][..]), (no_queue, [1, 5], &[0, 1]), (no_queue, [25, 25], &[])]
-        {
+        for (peers, [before, after], expected) in [
+            (queue, [5, 5], &[0, 1, 2][..]),
+            (no_queue, [1, 5], &[0, 1]),
+            (no_queue, [25, 25], &[]),
+            (beside(NONE), [1, 5], &[]),
+            (beside(SOME), [1, 5], &[0, 1, 3]),
+        ] {
             let mut links = ClusterLinks::new(Duration::from_millis(200));
             run(&mut links, 2 * FIRST_ROUNDS, &[(NONE, 1); 4], before * RATE_MIN);
             assert_eq!(run(&mut links, 5, &peers, after * RATE_MIN), expected);

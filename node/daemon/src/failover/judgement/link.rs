@@ -170,6 +170,7 @@ impl Link {
             | Symptoms::LOSS_IN.when(is_lossy)
             | Symptoms::SOME_LOSS_IN.when(!is_measured || losses.count_ones() > BURST_LOSSES || large != 0)
             | Symptoms::MORE_LOSS_IN.when(losses.count_ones() > FEW_LOSSES || loses_more_large)
+            | Symptoms::SMALL_LOSS_IN.when(losses.count_ones() > FEW_LOSSES)
     }
 }
 
@@ -192,7 +193,8 @@ mod tests {
         use Symptoms as S;
         type Arrives = fn(u64) -> Option<u64>;
         let more = S::SOME_LOSS_IN | S::MORE_LOSS_IN;
-        let (lossy, large) = (S::LOSS_IN | more, S::LARGE_UDP_IN | more);
+        let small = S::SMALL_LOSS_IN | more;
+        let (lossy, large) = (S::LOSS_IN | small, S::LARGE_UDP_IN | more);
         let burst: Arrives = |round| (!(160..185).contains(&round)).then_some(round);
         // The small probes, the large ones, and the symptoms without and with congestion.
         let cases: [(&str, Arrives, Arrives, [Symptoms; 2]); 13] = [
@@ -201,13 +203,13 @@ mod tests {
             ("a burst", burst, burst, [S::NONE; 2]),
             ("a burst of large ones", Some, burst, [S::SOME_LOSS_IN; 2]),
             ("one in 30", |round| (round % 30 != 0).then_some(round), Some, [S::SOME_LOSS_IN; 2]),
-            ("one in 20", |round| (round % 20 != 0).then_some(round), Some, [more; 2]),
-            ("one in 4", |round| (round % 4 != 0).then_some(round), Some, [lossy, more]),
-            ("29 in 30", |round| (round % 30 == 0).then_some(round), Some, [lossy, more]),
+            ("one in 20", |round| (round % 20 != 0).then_some(round), Some, [small; 2]),
+            ("one in 4", |round| (round % 4 != 0).then_some(round), Some, [lossy, small]),
+            ("29 in 30", |round| (round % 30 == 0).then_some(round), Some, [lossy, small]),
             ("one large in 4", Some, |round| (round % 16 != 0).then_some(round), [large, more]),
             ("the last large ones", Some, |round| (round < 120).then_some(round), [large, more]),
             ("no large ones", Some, |_| None, [large; 2]),
-            ("nor one in 20", |round| (round % 20 != 1).then_some(round), |_| None, [large, more]),
+            ("nor one in 20", |round| (round % 20 != 1).then_some(round), |_| None, [large | small, small]),
             ("none any more", |round| (round < 150).then_some(round), Some, [S::UDP_IN; 2]),
         ];
         for (what, small, large, expected) in cases {

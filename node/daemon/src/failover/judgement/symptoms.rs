@@ -45,7 +45,10 @@ impl Symptoms {
     pub const NO_VOTE_IN: Symptoms = Symptoms(1 << 22);
     pub const NO_VOTE_OUT: Symptoms = Symptoms(1 << 23);
 
-    const INBOUND: u32 = 0x55_5500;
+    /// `MORE_LOSS` is not confined to large frames, so the same cause would show on a link to a witness.
+    pub const SMALL_LOSS_IN: Symptoms = Symptoms(1 << 24);
+    pub const SMALL_LOSS_OUT: Symptoms = Symptoms(1 << 25);
+    const INBOUND: u32 = 0x155_5500;
 
     /// What a node reports of itself.
     pub const OWN: Symptoms =
@@ -67,8 +70,10 @@ impl Symptoms {
     pub const FAULTS: Symptoms = Self::union(&[Self::SEVERE, Self::DEGRADED]);
     pub const SOME_LOSS: Symptoms = Self::union(&[Self::SOME_LOSS_IN, Self::SOME_LOSS_OUT]);
     pub const MORE_LOSS: Symptoms = Self::union(&[Self::MORE_LOSS_IN, Self::MORE_LOSS_OUT]);
+    pub const SMALL_LOSS: Symptoms = Self::union(&[Self::SMALL_LOSS_IN, Self::SMALL_LOSS_OUT]);
     pub const NO_VOTE: Symptoms = Self::union(&[Self::NO_VOTE_IN, Self::NO_VOTE_OUT]);
-    pub const ANY_LOSS: Symptoms = Self::union(&[Self::SOME_LOSS, Self::MORE_LOSS, Self::DEGRADED]);
+    pub const ANY_LOSS: Symptoms =
+        Self::union(&[Self::SOME_LOSS, Self::MORE_LOSS, Self::SMALL_LOSS, Self::DEGRADED]);
     /// Packets that the observer relays to the peer may be lost.
     pub const RELAY: Symptoms = Self::union(&[Self::UDP_OUT, Self::LARGE_UDP_OUT, Self::LOSS_OUT]);
 
