@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use crypto::Secret;
-use crypto::certificate::{Certificate, Credential};
+use crypto::certificate::{Certificate, Credential, name_text};
 use ipsec::policy::{Connection, Identity};
 use node_api::error::UserError;
 
@@ -23,8 +23,11 @@ impl GatewaySource {
             history.iter().rposition(|it| it.files.values().any(|file| leaf(file).as_ref() == Some(wanted)))
         };
         let was_replaced = |old: &Certificate, new: &Certificate| match age(old) {
-            // A certificate that was replaced long ago has left the history.
-            None => dropped_before_s.is_some_and(|at| old.valid.0 < at.min(new.valid.0)),
+            // The history lacks a certificate that was replaced long ago, or before the cluster was rebuilt.
+            None => {
+                let may_be_dropped = dropped_before_s.is_some_and(|at| old.valid.0 < at);
+                old.valid.0 < new.valid.0 && (may_be_dropped || operator(old) == operator(new))
+            }
             known => known > age(new),
         };
         let (text, mut kept) = (self.toml.clone(), Vec::new());
@@ -140,6 +143,12 @@ fn leaf(file: &Secret) -> Option<Certificate> {
     Certificate::from_pem(file.as_bytes()).ok()?.into_iter().next()
 }
 
+/// Returns the organization in the name of the issuer, or else the whole name. A public CA alternates between intermediates.
+fn operator(certificate: &Certificate) -> String {
+    let name = name_text(&certificate.issuer).unwrap_or_default();
+    name.split(", ").find(|part| part.starts_with("O=")).unwrap_or(&name).to_owned()
+}
+
 /// Returns each pair of `local.cert` and `local.key`, with the connections that name it.
 fn credential_files<'t>(model: &'t Table<'_>) -> BTreeMap<[&'t str; 2], Vec<&'t str>> {
     let mut found = BTreeMap::<_, Vec<_>>::new();
@@ -191,6 +200,23 @@ mod tests {
             let mut source = applied.clone();
             let kept = source.keep_renewed(&Vec::from_iter(history.into_iter().cloned()), None);
             assert_eq!((&source, kept.len()), (expected, usize::from(applied != expected)), "{what}");
+        }
+    }
+
+    #[test]
+    fn rebuilt_cluster_keeps_a_newer_certificate_of_the_same_ca() {
+        let from = |ca: &str, year| {
+            let organization = rcgen::DnType::OrganizationName;
+            let root = Ca::root_with(&format!("R{year}"), |it| it.distinguished_name.push(organization, ca));
+            let own = root.issue_with("gateway", &["gw.example.org"], Key::P256, |params| {
+                params.not_before = rcgen::date_time_ymd(year, 1, 1);
+            });
+            let [chain, key] = [own.certificate, own.key].map(|it| Secret::from(it.into_bytes()));
+            stored(&[["a", "gw.pem", "gw.key"]], "").with_certificate(&chain, &key, None).unwrap()
+        };
+        for (ca, year, is_kept) in [("corp", 2023, true), ("corp", 2025, false), ("public", 2023, false)] {
+            let kept = from(ca, year).keep_renewed(&[from("corp", 2024)], None);
+            assert_eq!(!kept.is_empty(), is_kept, "{ca} {year}");
         }
     }
 
