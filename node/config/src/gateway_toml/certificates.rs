@@ -321,6 +321,7 @@ impl<'a> Compiler<'a> {
         &self,
         side: &mut Reader<'a>,
         id: Option<Option<&str>>,
+        trust: &Trust<'a>,
     ) -> Option<(Arc<Credential>, Identity)> {
         let cert = side.required("cert", "cert = \"gw.pem\"   (the gateway's certificate, then its chain)");
         let key = side.required("key", "key = \"gw.key\"");
@@ -331,7 +332,13 @@ impl<'a> Compiler<'a> {
             own if own.key.kind() == KeyType::P521 && !self.is_v2() => {
                 Err(CredentialError::Key(PrivateKeyError::Unsupported))
             }
-            own => Ok(Arc::new(own)),
+            mut own => {
+                // A root replaces an expired cross-certificate of its CA.
+                let ids = Vec::from_iter(own.chain.iter().map(IssuerId::of));
+                let roots = trust.known_cas.iter().filter(|ca| ca.is_self_issued());
+                own.roots.extend(roots.filter(|ca| ids.contains(&IssuerId::of(ca))).cloned());
+                Ok(Arc::new(own))
+            }
         };
         let names = (cert.value.clone(), key.value.clone());
         let loaded = self.credentials.borrow_mut().entry(names).or_insert_with(load).clone();

@@ -69,7 +69,7 @@ impl<'a> Compiler<'a> {
         pools: &BTreeSet<&str>,
         known: (&Trust<'a>, &[Arc<Radius>]),
     ) -> Option<Connection> {
-        let (local, local_addresses) = self.local(&mut table).unzip();
+        let (local, local_addresses) = self.local(&mut table, known.0).unzip();
         let remote = self.remote(&mut table, known);
         let ike = self.proposals(&mut table, "ike", suites::ike, modern_ike, IkeProposal::is_legacy);
         let ppk = self.ppk(&mut table);
@@ -190,7 +190,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// Reads the gateway's identity, authentication method and service addresses.
-    fn local(&self, table: &mut Reader<'a>) -> Option<(Local, Vec<IpAddr>)> {
+    fn local(&self, table: &mut Reader<'a>, trust: &Trust<'a>) -> Option<(Local, Vec<IpAddr>)> {
         table.require("local", "local = { id = \"gw.example.org\", auth = \"psk\" }");
         let mut side = table.table("local")?;
         let id = self.local_id(&mut side);
@@ -204,7 +204,7 @@ impl<'a> Compiler<'a> {
                 id.map(|id| (id.map_or(Identity::ANY, |text| self.identity(text)), Auth::Psk))
             }
             Some(AuthMethod::Certificate) => {
-                let credential = self.credential(&mut side, id);
+                let credential = self.credential(&mut side, id, trust);
                 credential.map(|(credential, id)| (id, Auth::Certificate(credential)))
             }
         };

@@ -129,9 +129,12 @@ fn certificate_errors_are_reported_at_reference() {
     let cross = root.certified_by("corp", &Ca::root("former"), |params| {
         params.not_after = rcgen::date_time_ymd(2025, 1, 1)
     });
-    for (rest, is_refused) in [("", true), (&root.certificate[..], false)] {
+    let other = Ca::root("other").certificate;
+    for (rest, trusted, is_refused) in
+        [("", &other[..], true), (&root.certificate[..], &other, false), ("", ca, false)]
+    {
         let chain = [&own.certificate[..], &cross, rest].concat();
-        let source = source(STAFF, &[("corp-ca.pem", ca), ("gw.pem", &chain), ("gw.key", &own.key)]);
+        let source = source(STAFF, &[("corp-ca.pem", trusted), ("gw.pem", &chain), ("gw.key", &own.key)]);
         assert_eq!(diagnose(&source).concat().contains("expired on"), is_refused, "a cross-certificate");
     }
     let middle = root.intermediate("middle", |_| {});
