@@ -20,7 +20,7 @@ use super::{Profile, Request, Sources, Tunnel, algorithms, apple, plain_name};
 /// The longest user name in bytes (RFC 2759, 4).
 const USER_LEN_MAX: usize = 256;
 
-/// The IKE identity in a profile for all users. The gateway knows a user by the EAP identity.
+/// Stands for `*` in the IKE identity of a profile for all users. The gateway knows a user by the EAP identity.
 const SHARED_IDENTITY: &str = "vpn-user";
 
 /// The number of connections that an error names.
@@ -193,10 +193,12 @@ fn fit<'a>(
             .ok_or("its remote.id does not admit this name")?
     } else if !matches!(connection.remote_auth, Auth::Eap | Auth::Radius(_)) || connection.uses_psk() {
         return Err("its users need a certificate or a key, and so a profile each");
-    } else if !connection.remote_id.is_any(gateway.matching) {
-        return Err("its remote.id needs the user's name in the profile");
     } else {
-        let id = Identity::parse(SHARED_IDENTITY);
+        let patterns = connection.remote_id.0.iter().map(|pattern| pattern.0.as_str());
+        let mut ids =
+            ["*"].into_iter().chain(patterns).map(|it| Identity::parse(&it.replace('*', SHARED_IDENTITY)));
+        let id = ids.find(|id| connection.remote_id.matches(gateway.matching, id));
+        let id = id.ok_or("its remote.id needs the user's name in the profile")?;
         ClientIdentities { claimed: id.clone(), authenticated: id }
     };
     let auth = match connection.remote_auth {
