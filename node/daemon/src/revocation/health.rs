@@ -118,8 +118,8 @@ impl Authority<'_> {
         // A login asks only the responders of its certificate.
         let has_answer = working.clone().any(|row| row.requests.answered_at.is_some());
         let needed = responders.iter().filter(|(_, row)| row.requests.needed_by.is_some() || !has_answer);
-        let failures = Vec::from_iter(needed.filter_map(describe));
-        let has_responder = !responders.is_empty() && failures.is_empty();
+        let failed = Vec::from_iter(needed.filter(|(_, row)| row.requests.failure.is_some()));
+        let has_responder = !responders.is_empty() && failed.is_empty();
         // Some certificates may name only a CRL, so a responder that others name does not replace one that is in use.
         let uses_crl = self.urls.iter().any(|(_, row)| row.requests.needed_by.is_some())
             || !lists.is_empty() && !working.any(|row| row.is_configured);
@@ -152,13 +152,16 @@ impl Authority<'_> {
                 "`crl` of {name} has no CRL of {subject:?}, so `revocation` refuses its certificates"
             ));
         }
-        if lists.is_empty() || !missing.is_empty() {
-            missing
-                .into_iter()
-                .chain(failures.clone())
-                .for_each(|text| report(HealthCode::RevocationsMissing, text));
+        let has_crl = !lists.is_empty() && missing.is_empty();
+        for responder @ (url, row) in failed {
+            // As with a CRL's URL, the administrator can remove a configured one, but not one that certificates name.
+            if !has_crl || row.is_configured || !row.is_covered(url, lists.iter().filter(|it| !it.is_delta()))
+            {
+                describe(responder).into_iter().for_each(|text| report(HealthCode::OcspUnavailable, text));
+            }
+            missing.extend(describe(responder).filter(|_| !has_crl));
         }
-        failures.into_iter().for_each(|text| report(HealthCode::OcspUnavailable, text));
+        missing.into_iter().for_each(|text| report(HealthCode::RevocationsMissing, text));
     }
 
     /// Returns a message for each failed URL that neither a working one nor a file replaces. `lists` are the CRLs in
