@@ -48,7 +48,10 @@ fn prepare(
         UserError::usage(format!("one import has at most {limits}; nothing was changed"))
             .hint("split the file")
     };
-    if users.len() > USERS_PER_COMMAND_MAX {
+    // Each text takes two bytes more in the command, which is built last.
+    let texts = users.iter().flat_map(|it| it.settings.groups.iter().flatten().chain([&it.name]));
+    let len_min: usize = texts.map(|text| text.len() + 2).sum();
+    if users.len() > USERS_PER_COMMAND_MAX || len_min > USERS_COMMAND_LEN_MAX {
         return Err(too_large());
     }
     // Each change gets a copy, and this is the only risk that concerns it.
