@@ -37,6 +37,9 @@ pub struct ApiTokenCreated {
     pub expires_at: String,
     /// The secret. The cluster keeps only its hash.
     pub token: String,
+    /// These nodes may refuse the token until they have caught up.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unanswered: Vec<Unanswered>,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

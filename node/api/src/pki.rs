@@ -47,4 +47,7 @@ pub struct ClusterCertificates {
     /// The connected peers that have a certificate of this CA, but no record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unrecorded: Vec<String>,
+    /// The serial numbers that only a CRL revokes, while another certificate of the same name is valid.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub revoked_by_crl: Vec<String>,
 }

@@ -58,6 +58,9 @@ pub fn execute(command: ApiCommand, context: &Context) -> Result<Exit, UserError
                     "The token is valid until {until}, and cannot be shown again.\nundo:  pontoon api token revoke {name}"
                 ));
             }
+            if !created.unanswered.is_empty() {
+                context.out.warn(crate::user::text::unanswered(&created.unanswered).trim_end());
+            }
             context.finish(&created, |it| it.token.clone(), |it| rows!(it => name, role, expires_at, token))
         }
         ApiCommand::Token(TokenCommand::List) => context.finish(

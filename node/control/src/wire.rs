@@ -169,6 +169,12 @@ pub enum RecordReply {
     Recorded,
 }
 
+/// The reply to `call::ConfirmRecords`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ConfirmReply {
+    pub unanswered: Vec<node_api::Unanswered>,
+}
+
 /// Secret bytes, in hexadecimal on the wire.
 #[derive(Debug, JsonSchema)]
 #[schemars(with = "String")]

@@ -2,7 +2,7 @@
 //!
 //! Once a cluster has issued from the CA, only that cluster has all records. The file `in-cluster` then names it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -33,6 +33,8 @@ pub struct Directory {
     pub authority: Authority,
     /// Oldest first.
     pub records: Vec<IssuedCertificate>,
+    /// The serial numbers of the records that a cluster has supplied.
+    copied: BTreeSet<Vec<u8>>,
     /// The cluster to which the records were handed over.
     pub cluster: Option<String>,
     _lock: File,
@@ -41,7 +43,15 @@ pub struct Directory {
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RecordsFile {
-    certificates: Vec<CertificateRecord>,
+    certificates: Vec<Entry>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Entry {
+    #[serde(flatten)]
+    record: CertificateRecord,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    from_cluster: bool,
 }
 
 impl Directory {
@@ -89,7 +99,16 @@ impl Directory {
         let marker =
             Some(path.join(IN_CLUSTER)).filter(|it| files::exists(it)).map(|it| read(&it)).transpose()?;
         let cluster = marker.map(|it| String::from_utf8_lossy(without_bom(&it)).trim().to_owned());
-        Ok(Directory { path: path.to_owned(), authority, records: records(path)?, cluster, _lock: lock })
+        let entries = entries(path)?;
+        let copied =
+            entries.iter().filter(|(_, is_copied)| *is_copied).map(|(it, _)| it.serial.clone()).collect();
+        let records = entries.into_iter().map(|(record, _)| record).collect();
+        Ok(Directory { path: path.to_owned(), authority, records, copied, cluster, _lock: lock })
+    }
+
+    /// Returns whether this directory has signed the certificate. Any other record is only what a daemon has claimed.
+    pub fn has_issued(&self, serial: &[u8]) -> bool {
+        !self.copied.contains(serial) && self.records.iter().any(|it| it.serial == serial)
     }
 
     /// Issues and records a certificate.
@@ -103,6 +122,8 @@ impl Directory {
 
     /// Adds records and revocations. A new CRL keeps the entries of the old one, which may have no record.
     pub fn record(&mut self, records: &[IssuedCertificate], now_s: u64) -> Result<(), UserError> {
+        let own: BTreeSet<&Vec<u8>> = self.records.iter().map(|it| &it.serial).collect();
+        self.copied.extend(records.iter().map(|it| &it.serial).filter(|it| !own.contains(it)).cloned());
         self.records = merged(&self.records, records);
         let path = self.path.join(CRL);
         let has_crl = files::exists(&path);
@@ -116,7 +137,9 @@ impl Directory {
     }
 
     fn save(&self) -> Result<(), UserError> {
-        let file = RecordsFile { certificates: self.records.iter().map(record::to_json).collect() };
+        let entry =
+            |it| Entry { record: record::to_json(it), from_cluster: self.copied.contains(&it.serial) };
+        let file = RecordsFile { certificates: self.records.iter().map(entry).collect() };
         let text = serde_json::to_string_pretty(&file)
             .map_err(|error| UserError::failed("cannot serialize the certificate records").why(error))?;
         files::write(&self.path.join(RECORDS), (text + "\n").as_bytes(), PUBLIC)
@@ -129,7 +152,7 @@ pub fn hand_over(path: &Path, cluster: &str) -> Result<(), UserError> {
 }
 
 /// Returns the records of one CA from two stores, oldest first. A certificate is revoked if either store says so.
-fn merged(own: &[IssuedCertificate], others: &[IssuedCertificate]) -> Vec<IssuedCertificate> {
+pub fn merged(own: &[IssuedCertificate], others: &[IssuedCertificate]) -> Vec<IssuedCertificate> {
     let mut all = own.to_vec();
     let mut positions: BTreeMap<&[u8], usize> = own.iter().map(|it| &it.serial[..]).zip(0..).collect();
     for other in others {
@@ -145,6 +168,11 @@ fn merged(own: &[IssuedCertificate], others: &[IssuedCertificate]) -> Vec<Issued
 
 /// Reads the records in the directory `path`. There are none if it has no such file.
 pub fn records(path: &Path) -> Result<Vec<IssuedCertificate>, UserError> {
+    Ok(entries(path)?.into_iter().map(|(record, _)| record).collect())
+}
+
+/// Returns each record, and whether a cluster has supplied it.
+fn entries(path: &Path) -> Result<Vec<(IssuedCertificate, bool)>, UserError> {
     let path = path.join(RECORDS);
     if !files::exists(&path) {
         return Ok(Vec::new());
@@ -152,7 +180,8 @@ pub fn records(path: &Path) -> Result<Vec<IssuedCertificate>, UserError> {
     let invalid = |why: String| UserError::usage(format!("cannot use {}", path.display())).why(why);
     let file: RecordsFile =
         serde_json::from_slice(without_bom(&read(&path)?)).map_err(|error| invalid(error.to_string()))?;
-    file.certificates.iter().map(record::from_json).collect::<Result<_, _>>().map_err(invalid)
+    let convert = |it: &Entry| Ok((record::from_json(&it.record).map_err(invalid)?, it.from_cluster));
+    file.certificates.iter().map(convert).collect()
 }
 
 /// Makes other processes wait to open the directory until the result is dropped.

@@ -13,13 +13,14 @@ use std::path::{Path, PathBuf};
 use ipsec::policy::Gateway;
 use node_api::error::UserError;
 use node_api::text::abridged;
-use node_api::{CertificateKind, CertificateRecord, ClusterCertificates};
+use node_api::{CertificateKind, ClusterCertificates};
 use node_config::GatewaySource;
 use node_control::{call, is_unknown_request};
 use node_pki::directory::{self, Directory, IN_CLUSTER, RECORDS};
 use node_pki::{files, record};
 use raft_state::IssuedCertificate;
 
+use super::missed::Missed;
 use super::now_s;
 use super::store::{TIMEOUT, list};
 use crate::Context;
@@ -27,7 +28,7 @@ use crate::Context;
 /// The records in one call, well within the limits of a request.
 const RECORDS_PER_CALL: usize = 10_000;
 /// The most users that the warning of a late handover names.
-const NAMES_LISTED_MAX: usize = 100;
+pub(super) const NAMES_LISTED_MAX: usize = 100;
 
 /// The directories of the CAs that a configuration names.
 pub struct CaDirs {
@@ -86,7 +87,10 @@ pub fn around_apply<T>(
     // This keeps `pki issue` out of the directory.
     let _lock: Option<File> =
         (has_records || Directory::has_ca(dir)).then(|| directory::lock(dir)).transpose()?;
-    to_cluster(&directory::records(dir)?, &known, context)?;
+    let records = directory::records(dir)?;
+    Missed::find(&records, &known)?.warn(dir, context);
+    // This revision may drop the CRL, so no revocation is held back.
+    to_cluster(&records, &known, context)?;
     // The mark goes first, because the revision may be committed although this command is interrupted or fails.
     let was_marked = files::exists(&dir.join(IN_CLUSTER));
     mark(dir, context);
@@ -103,7 +107,8 @@ fn exchange_if_shared(dir: &Path, context: &Context) -> Result<(), UserError> {
     let known = list(None, false, context)?;
     warn_of_earlier_cluster(dir, &known, context);
     if Directory::issuer(dir).is_some_and(|id| has_ca(&known, &hex::encode(id.0))) {
-        exchange(&mut Directory::open(dir)?, &known, false, context)?;
+        let mut directory = Directory::open(dir)?;
+        exchange(&mut directory, &known, context)?.warn(dir, context);
     }
     Ok(())
 }
@@ -119,32 +124,30 @@ fn warn_of_earlier_cluster(dir: &Path, known: &ClusterCertificates, context: &Co
     }
 }
 
-/// Gives `directory` and the cluster that has or had its key each other's records. `known` is the cluster's whole list.
-///
-/// A renewal repeats the names of a record. So a command that `signs` with a directory does not take the daemon's word
-/// for an earlier handover, and copies only revocations to one without a mark.
+/// Gives `directory` and the cluster that has or had its key each other's records, except those that it returns. `known` is the
+/// cluster's whole list.
 pub(super) fn exchange(
     directory: &mut Directory,
     known: &ClusterCertificates,
-    signs: bool,
     context: &Context,
-) -> Result<(), UserError> {
-    to_cluster(&directory.records, known, context)?;
-    let is_trusted = directory.cluster.is_some() || !signs;
+) -> Result<Missed, UserError> {
+    let missed = Missed::find(&directory.records, known)?;
+    let sent = Vec::from_iter(directory.records.iter().filter(|it| !missed.holds_back(it)).cloned());
+    to_cluster(&sent, known, context)?;
     let issuer = hex::encode(directory.authority.id().0);
     let own: BTreeSet<_> = directory.records.iter().map(|it| (&it.serial, it.revoked_at.is_some())).collect();
     let listed = known.certificates.iter().filter(|it| it.issuer == issuer);
     let mut new: Vec<_> =
         listed.map(record::from_json).collect::<Result<_, _>>().map_err(UserError::failed)?;
     new.retain(|it| {
-        let is_revoked = it.revoked_at.is_some();
-        let is_known = own.contains(&(&it.serial, true)) || own.contains(&(&it.serial, is_revoked));
-        !is_known && (is_trusted || is_revoked)
+        let is_known =
+            [true, it.revoked_at.is_some()].iter().any(|state| own.contains(&(&it.serial, *state)));
+        !is_known && !missed.holds_back(it)
     });
     if !new.is_empty() {
         warn_unless_copied(directory.record(&new, now_s()), context);
     }
-    Ok(())
+    Ok(missed)
 }
 
 /// The directory's copy outlasts a lost cluster, but a full disk must not block a revocation.
@@ -179,32 +182,7 @@ fn to_cluster(
             abridged(&names, NAMES_LISTED_MAX, ", ")
         ));
     }
-    let missed = missed_by_revocations(records, &missing, known);
-    if !missed.is_empty() {
-        context.out.warn(&format!(
-            "warning: the CA's directory has revoked {}, but not a further certificate that the cluster had issued; \
-             run `pontoon pki revoke NAME`",
-            abridged(&missed, NAMES_LISTED_MAX, ", ")
-        ));
-    }
     Ok(())
-}
-
-/// Returns the names that a directory with `records` has revoked in `new`, without knowing of a valid certificate in `known`.
-fn missed_by_revocations(
-    records: &[IssuedCertificate],
-    new: &[CertificateRecord],
-    known: &ClusterCertificates,
-) -> Vec<String> {
-    let revoked = new.iter().filter(|it| it.revoked_at.is_some());
-    let revoked: BTreeSet<String> = revoked.map(|it| it.name.to_ascii_lowercase()).collect();
-    let own: BTreeSet<&[u8]> = records.iter().map(|it| &it.serial[..]).collect();
-    let listed = known.certificates.iter().filter_map(|it| record::from_json(it).ok());
-    let valid = listed.filter(|it| it.revoked_at.is_none() && it.expires_at >= now_s());
-    let unknown = valid.filter(|it| !own.contains(&it.serial[..]));
-    let names = unknown.flat_map(|it| [it.name].into_iter().chain(it.alternative_names));
-    let names: BTreeSet<String> = names.map(|name| name.to_ascii_lowercase()).collect();
-    names.intersection(&revoked).cloned().collect()
 }
 
 /// Returns whether the cluster issues from the CA with the ID `issuer`, or has records of it.

@@ -1,6 +1,7 @@
 //! `pontoon pki`: creates a CA, and issues, renews, lists and revokes certificates.
 
 pub(super) mod handover;
+mod missed;
 pub(super) mod outputs;
 mod store;
 
@@ -11,7 +12,7 @@ use crypto::certificate::name_text;
 use crypto::rng::{OsRng, Rng as _};
 use node_api::error::{Exit, UserError};
 use node_api::output::Rows;
-use node_api::{CertificateKind, CertificateRecord, CertificateRequest, rows, variant_name};
+use node_api::{CertificateKind, CertificateRecord, CertificateRequest, Unanswered, rows, variant_name};
 use node_io::clock::{Clock as _, SystemClock};
 use node_pki::directory::{CERTIFICATE, CRL, Directory, KEY};
 use node_pki::{CA_DAYS, DAYS, check_request, record};
@@ -116,6 +117,9 @@ struct Listed {
     #[serde(flatten)]
     source: Source,
     certificates: Vec<Entry>,
+    /// The nodes that have not confirmed a revocation.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unanswered: Vec<Unanswered>,
 }
 
 #[derive(Debug, Serialize)]
@@ -147,6 +151,7 @@ pub fn execute(PkiArgs { dir, command }: PkiArgs, context: &Context) -> Result<E
                 UserError::failed(format!("every certificate of {name} is revoked"))
                     .hint(format!("pontoon pki issue {name}   (admits the name again)"))
             })?;
+            store.check_renewal(newest)?;
             let request = CertificateRequest { days: options.days, ..record::renewal(newest) };
             issue(store, &request, &options, true, context)
         }
@@ -267,7 +272,7 @@ fn revoke(
         check_supersedes(&newest, at)?;
     }
     chosen.iter_mut().for_each(|it| it.revoked_at = Some(at));
-    store.revoke(&chosen, context)?;
+    let unanswered = store.revoke(&chosen, context)?;
     let text = |revoked: &Listed| {
         if revoked.certificates.is_empty() {
             return format!("{name} has nothing left to revoke\n");
@@ -283,7 +288,9 @@ fn revoke(
             revoked.source
         )
     };
-    context.finish(&listed(store.source(), &chosen), text, rows)
+    let revoked = Listed { unanswered, ..listed(store.source(), &chosen) };
+    let text = |it: &Listed| text(it) + &crate::user::text::unanswered(&it.unanswered);
+    context.finish_change((&revoked, &revoked.unanswered), text, rows)
 }
 
 /// Refuses to revoke the other certificates in favour of one that has expired, or that a wrong clock has made the newest.
@@ -318,7 +325,7 @@ fn listed(source: Source, records: &[IssuedCertificate]) -> Listed {
             None => "valid",
         },
     };
-    Listed { source, certificates: records.iter().map(entry).collect() }
+    Listed { source, certificates: records.iter().map(entry).collect(), unanswered: Vec::new() }
 }
 
 fn rows(listed: &Listed) -> Rows {

@@ -14,15 +14,17 @@ use std::time::Duration;
 
 use crypto::container::Contents;
 use node_api::error::{Exit, UserError};
+use node_api::output::shell_quoted;
 use node_api::text::abridged;
-use node_api::{CertificateRequest, ClusterCertificates};
-use node_control::call;
+use node_api::{CertificateRequest, ClusterCertificates, Unanswered};
 use node_control::wire::{HexSecret, IssueReply};
-use node_pki::directory::Directory;
+use node_control::{call, is_unknown_request};
+use node_pki::directory::{Directory, merged};
 use node_pki::{Issued, record};
 use raft_state::IssuedCertificate;
 use serde::Serialize;
 
+use super::missed::Missed;
 use super::{handover, now_s};
 use crate::Context;
 
@@ -46,6 +48,8 @@ pub struct Store {
     backing: Backing,
     /// The records of the name given to `open`, or else all. Oldest first. Except for issuing, a further name counts too.
     pub records: Vec<IssuedCertificate>,
+    /// Those of them that only one store has, until a revocation decides the matter.
+    held_back: Vec<IssuedCertificate>,
 }
 
 #[derive(Debug)]
@@ -87,12 +91,18 @@ impl Store {
         let path = dir.unwrap_or(Path::new(DEFAULT_DIR));
         let directory =
             (dir.is_some() || Directory::has_ca(path)).then(|| Directory::open(path)).transpose()?;
-        let mut same_dir = None;
+        let exchange = |directory: &mut Directory, known: &ClusterCertificates| {
+            let mut missed: Missed = handover::exchange(directory, known, context)?;
+            name.filter(|_| purpose == Purpose::Revoke).inspect(|name| missed.on_decision(name));
+            missed.warn(&directory.path, context);
+            Ok::<Vec<_>, UserError>(missed.held_back().filter(|it| is_wanted(it)).cloned().collect())
+        };
+        let (mut same_dir, mut held_back) = (None, Vec::new());
         if let Some(mut directory) = directory {
             let known = list_beside(&directory, context)?;
             let issuer = hex::encode(directory.authority.id().0);
             if known.issuer.as_ref() == Some(&issuer) {
-                handover::exchange(&mut directory, &known, false, context)?;
+                held_back = exchange(&mut directory, &known)?;
                 handover::mark(&directory.path, context);
                 same_dir = Some(directory.path);
             } else if known.issuer.is_some() && dir.is_none() {
@@ -114,11 +124,11 @@ impl Store {
                 // Earlier releases did not mark a handover.
                 let is_shared = directory.cluster.is_some() || handover::has_ca(&known, &issuer);
                 if is_shared {
-                    handover::exchange(&mut directory, &known, purpose == Purpose::Issue, context)?;
+                    held_back = exchange(&mut directory, &known)?;
                 }
-                let records = directory.records.iter().filter(|it| is_wanted(it)).cloned().collect();
+                let records = Vec::from_iter(directory.records.iter().filter(|it| is_wanted(it)).cloned());
                 let backing = Backing::Directory { directory: Box::new(directory), is_shared };
-                return Ok(Store { backing, records });
+                return Ok(Store { backing, records: merged(&records, &held_back), held_back });
             }
         }
         let with_hint =
@@ -132,11 +142,9 @@ impl Store {
         }
         warn_of_missing_records(&listed, context);
         let records = listed.certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();
+        let records = Vec::from_iter(records.map_err(UserError::failed)?.into_iter().filter(is_wanted));
         let backing = Backing::Cluster { authority: listed.authority, dir: same_dir };
-        Ok(Store {
-            backing,
-            records: records.map_err(UserError::failed)?.into_iter().filter(is_wanted).collect(),
-        })
+        Ok(Store { backing, records: merged(&records, &held_back), held_back })
     }
 
     pub fn source(&self) -> Source {
@@ -173,6 +181,24 @@ impl Store {
         Ok(&self.records)
     }
 
+    /// Fails if a directory would sign names for which it has only a daemon's word.
+    pub fn check_renewal(&self, record: &IssuedCertificate) -> Result<(), UserError> {
+        let Backing::Directory { directory, .. } = &self.backing else { return Ok(()) };
+        if record.alternative_names.is_empty() || directory.has_issued(&record.serial) {
+            return Ok(());
+        }
+        let names = String::from_iter(
+            record.alternative_names.iter().map(|it| format!(" --san {}", shell_quoted(it))),
+        );
+        let (name, kind) = (shell_quoted(&record.name), if record.is_gateway { " --gateway" } else { "" });
+        Err(UserError::failed(format!(
+            "{} has not issued this certificate; nothing was issued",
+            self.source()
+        ))
+        .why("it signs the further names in a record of the cluster only if you state them")
+        .hint(format!("pontoon pki issue {name}{kind}{names} --dir {} --out DIR", directory.path.display())))
+    }
+
     pub fn issue(&mut self, request: &CertificateRequest, context: &Context) -> Result<Issued, UserError> {
         if let Backing::Directory { directory, .. } = &mut self.backing {
             let issued = directory.issue(request, now_s())?;
@@ -188,15 +214,27 @@ impl Store {
         Ok(Issued { record, contents })
     }
 
-    /// Stores records that have a `revoked_at`.
-    pub fn revoke(&mut self, revoked: &[IssuedCertificate], context: &Context) -> Result<(), UserError> {
-        self.record_in_cluster(revoked, context)?;
-        let recorded = self.record_in_directory(revoked);
+    /// Stores records that have a `revoked_at`. Returns the nodes that have not confirmed them.
+    pub fn revoke(
+        &mut self,
+        revoked: &[IssuedCertificate],
+        context: &Context,
+    ) -> Result<Vec<Unanswered>, UserError> {
+        let records = merged(revoked, &self.held_back);
+        self.record_in_cluster(&records, context)?;
+        let recorded = self.record_in_directory(&records);
         if !self.is_in_cluster() {
-            return recorded;
+            return recorded.map(|()| Vec::new());
         }
         handover::warn_unless_copied(recorded, context);
-        Ok(())
+        match context.slow_call(call::ConfirmRecords, TIMEOUT) {
+            // A daemon of an older release does not know the call.
+            Err(error) if is_unknown_request(&error) => Ok(Vec::new()),
+            Err(error) => {
+                Err(UserError { what: format!("the revocation is committed; {}", error.what), ..error })
+            }
+            Ok(confirmed) => Ok(confirmed.unanswered),
+        }
     }
 
     fn record_in_directory(&mut self, records: &[IssuedCertificate]) -> Result<(), UserError> {

@@ -4,7 +4,7 @@ mod header;
 mod import;
 pub(super) mod password;
 mod sheet;
-mod text;
+pub(super) mod text;
 
 use std::io::IsTerminal as _;
 use std::net::IpAddr;

@@ -41,8 +41,8 @@ impl Handle<call::CreateApiToken> for Daemon {
         };
         let index = self.change_api_token(&name, Command::CreateApiToken(stored)).await?;
         // A slow node is no reason to withhold the only copy of the secret.
-        self.confirm_applied(index).await;
-        Ok(api::ApiTokenCreated { name, role, expires_at: timestamp(now + ttl_ms), token })
+        let unanswered = self.confirm_applied(index).await;
+        Ok(api::ApiTokenCreated { name, role, expires_at: timestamp(now + ttl_ms), token, unanswered })
     }
 }
 

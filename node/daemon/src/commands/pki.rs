@@ -4,7 +4,7 @@ use crypto::certificate::IssuerId;
 use node_api::error::UserError;
 use node_api::{CertificateRequest, ClusterCertificates};
 use node_control::config::{ConfigStore as _, blocking};
-use node_control::wire::{HexSecret, IssueReply, ListReply, RecordReply};
+use node_control::wire::{ConfirmReply, HexSecret, IssueReply, ListReply, RecordReply};
 use node_control::{ControlResult, Handle, call};
 use node_pki::{Authority, Issued, record};
 use raft::ProposeError;
@@ -14,7 +14,7 @@ use raft::state::{Command, IssuedCertificate, RecordCertificates, Refusal};
 
 use crate::cluster::propose::proposal_error;
 use crate::daemon::Daemon;
-use crate::revocation::unrecorded::Unrecorded;
+use crate::revocation::unrecorded::{Unrecorded, half_revoked};
 
 impl Handle<call::ListCertificates> for Daemon {
     async fn handle(&self, call: call::ListCertificates) -> ControlResult<ListReply> {
@@ -29,13 +29,19 @@ impl Handle<call::ListCertificates> for Daemon {
         let mut records: Vec<&IssuedCertificate> = state.certificates().iter().filter(is_wanted).collect();
         records.sort_by_key(|record| record.issued_at);
         let ca = gateway.issuing_ca.as_deref();
-        let (issuer, tunnels) = (ca.map(|ca| ca.id), state.clone());
-        let unrecorded = blocking(move || issuer.map(|it| Unrecorded::find(&tunnels, it).peers())).await?;
+        let (all, policy) = (state.clone(), gateway.clone());
+        let find = move || {
+            let unrecorded = policy.issuing_ca.as_ref().map(|ca| Unrecorded::find(&all, ca.id).peers());
+            let serials = half_revoked(&all, &policy.revocations).into_values().flatten();
+            (unrecorded.unwrap_or_default(), serials.map(hex::encode).collect())
+        };
+        let (unrecorded, revoked_by_crl) = blocking(find).await?;
         let listed = ClusterCertificates {
             authority: ca.map(|ca| ca.authority.clone()),
             issuer: ca.map(|ca| ca.id).map(|IssuerId(id)| hex::encode(id)),
             certificates: records.into_iter().map(record::to_json).collect(),
-            unrecorded: unrecorded.unwrap_or_default(),
+            unrecorded,
+            revoked_by_crl,
         };
         Ok(ListReply { listed })
     }
@@ -55,12 +61,14 @@ impl Handle<call::RecordCertificates> for Daemon {
         let records = certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();
         let records = records.map_err(UserError::usage)?;
         self.record_certificates(&records).await?;
-        let revoked = records.iter().filter(|it| it.revoked_at.is_some());
-        let revoked = Vec::from_iter(revoked.map(|it| format!("{} ({})", it.name, hex::encode(&it.serial))));
-        if !revoked.is_empty() {
-            self.confirm_revocation(&revoked).await?;
-        }
         Ok(RecordReply::Recorded)
+    }
+}
+
+impl Handle<call::ConfirmRecords> for Daemon {
+    async fn handle(&self, _: call::ConfirmRecords) -> ControlResult<ConfirmReply> {
+        let index = self.member()?.state().applied();
+        Ok(ConfirmReply { unanswered: self.confirm_applied(index).await })
     }
 }
 
@@ -114,20 +122,6 @@ impl Daemon {
             }
         }
         Ok(())
-    }
-
-    /// Fails if a node carries tunnels without the revocations that this one has applied.
-    async fn confirm_revocation(&self, revoked: &[String]) -> ControlResult<()> {
-        let index = self.member()?.state().applied();
-        let unanswered = self.confirm_applied(index).await;
-        let late = unanswered.iter().filter(|it| it.still_serving);
-        let late: Vec<String> = late.map(|it| format!("{}: {}", it.node, it.why)).collect();
-        if late.is_empty() {
-            return Ok(());
-        }
-        Err(UserError::timed_out("the revocation is committed, but not yet in force on all nodes")
-            .why(format!("{}\nrevoked: {}", late.join("\n"), node_api::text::findings(revoked)))
-            .hint("pontoon status"))
     }
 
     async fn catch_up_with_configuration(&self) -> ControlResult<()> {

@@ -58,17 +58,20 @@ impl Unrecorded {
     }
 }
 
-/// Returns the names that have a valid certificate, and another that only a CRL revokes.
-fn half_revoked(state: &State, revocations: &Revocations) -> Vec<String> {
+/// Returns the names that have a valid certificate, with the serial numbers of their others that only a CRL revokes.
+pub fn half_revoked(state: &State, revocations: &Revocations) -> BTreeMap<String, Vec<Vec<u8>>> {
     let now_s = u64::try_from(local_time_s()).unwrap_or(0);
-    let (mut in_crl, mut valid) = (BTreeSet::new(), BTreeSet::new());
+    let (mut in_crl, mut valid) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
     for record in state.certificates().iter().filter(|it| it.revoked_at.is_none() && it.expires_at >= now_s) {
-        let lists = revocations.lists_of(IssuerId(record.issuer));
-        let names =
-            if lists.iter().any(|list| list.contains(&record.serial)) { &mut in_crl } else { &mut valid };
-        names.insert(record.name.to_ascii_lowercase());
+        let name = record.name.to_ascii_lowercase();
+        if revocations.lists_of(IssuerId(record.issuer)).iter().any(|list| list.contains(&record.serial)) {
+            in_crl.entry(name).or_default().push(record.serial.clone());
+        } else {
+            valid.insert(name);
+        }
     }
-    in_crl.intersection(&valid).cloned().collect()
+    in_crl.retain(|name, _| valid.contains(name));
+    in_crl
 }
 
 fn report(observe: &Observe, unrecorded: &[String], half_revoked: &[String]) {
@@ -97,7 +100,7 @@ pub(super) async fn watch(cluster: Cluster, gateway: CurrentGateway, observe: Ob
         let (mut applied, state, policy) = (cluster.applied(), cluster.state(), Arc::clone(&gateway.load()));
         let find = move || {
             let unrecorded = policy.issuing_ca.as_ref().map(|ca| Unrecorded::find(&state, ca.id));
-            (unrecorded, half_revoked(&state, &policy.revocations))
+            (unrecorded, Vec::from_iter(half_revoked(&state, &policy.revocations).into_keys()))
         };
         let (mut unrecorded, half_revoked) = run_blocking(find).await.unwrap_or_default();
         // The text lists the peers, so it is not built again for each login.

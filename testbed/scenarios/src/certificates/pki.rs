@@ -141,6 +141,7 @@ fn handover(env: &TestEnv) -> Result {
     // Without the key, the cluster still has all records.
     cluster.node(edge).apply(&gateway_toml(&dir, "", "relaxed"))?;
     expect_script(&cluster, edge, "pontoon pki list; cat pki/issued.json", 0, &["robert"])?;
+    expect_script(&cluster, edge, "pontoon pki renew bob", 1, &["pki issue bob --san robert"])?;
     expect_script(&cluster, edge, "pontoon pki revoke bob", 0, &["in the directory", "within seconds"])?;
     expect_script(&cluster, edge, "cd /; pontoon pki list bob", 0, &["no longer issues", "revoked"])?;
     let remove = "pontoon pki issue dan; pontoon user add dan --generate; pontoon user remove dan";
@@ -170,14 +171,21 @@ fn handover(env: &TestEnv) -> Result {
 fn check_missed_revocation(cluster: &Cluster, edge: Edge, dir: &str) -> Result {
     let expect = |script: &str, parts: &[&str]| expect_script(cluster, edge, script, 0, parts);
     expect("pontoon pki issue gus; cp -r pki copy; rm copy/in-cluster; pontoon pki renew gus", &[])?;
-    expect("pontoon --socket /none pki --dir copy revoke gus; cp copy/ca.crl gus.crl", &[])?;
+    // Records are dated in seconds, and a renewal is at least one later than its predecessor.
+    expect("sleep 2; pontoon --socket /none pki --dir copy revoke gus; cp copy/ca.crl gus.crl", &[])?;
     let with_crl = |file: &str| gateway_toml(dir, &format!("crl = \"{dir}/../{file}\""), "relaxed");
     cluster.node(edge).apply(&with_crl("gus.crl"))?;
     cluster.node(edge).wait_health("certificates-unrecorded", Some("a certificate of gus"), TIMEOUT)?;
     std::fs::write(format!("{dir}/../copy.toml"), with_crl("copy/ca.crl")).context("copy.toml")?;
-    expect("pontoon config apply copy.toml", &["has revoked gus, but not a further certificate"])?;
+    // The warnings last until a revocation says what is meant.
+    for script in ["pontoon config apply copy.toml", "pontoon pki --dir copy list gus"] {
+        expect(script, &["has revoked gus, but not a further certificate"])?;
+    }
+    expect("pontoon status", &["a certificate of gus"])?;
+    expect("pontoon pki --dir copy revoke gus", &["within seconds"])?;
     cluster.node(edge).wait_health("certificates-unrecorded", None, TIMEOUT)?;
-    expect("pontoon pki revoke gus; pontoon pki list", &[]).map(drop)
+    expect("! pontoon pki --dir copy list gus 2>&1 | grep -w -e valid -e further; pontoon pki list", &[])
+        .map(drop)
 }
 
 /// A rollback gives the cluster the key, but not the record of `carol`, whom the offline directory has issued a certificate.
