@@ -428,3 +428,20 @@ fn write(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
     file.parent().map_or(Ok(()), raft_base::file::create_dir)?;
     raft_base::file::replace(file, bytes, raft_base::file::PUBLIC)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gateway_toml::tests::certificates::ca::Ca;
+
+    #[test]
+    fn crl_takes_effect_while_its_write_is_stalled() {
+        const URL: &str = "http://pki.example.org/corp.crl";
+        let (dir, root) = (tempfile::tempdir().unwrap(), Ca::root("corp"));
+        let cas = Certificate::from_pem(root.certificate.as_bytes()).unwrap();
+        let cache = CrlCache::open(dir.path());
+        let _stall = cache.0.saving.lock();
+        assert!(cache.store(URL, &root.revoke(&[7], (1_000, 4_000_000_000)), &cas).is_ok());
+        assert!(cache.get(URL).is_some_and(|it| it.list.contains(&[7])));
+    }
+}

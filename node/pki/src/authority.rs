@@ -216,3 +216,33 @@ impl fmt::Debug for Authority {
         write!(f, "Authority({:?})", self.certificate())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_crl_keeps_the_entries_of_the_old_one_and_the_crls_of_other_cas() {
+        const NOW_S: u64 = 1_800_000_000;
+        let [own, other] = ["own", "other"].map(|name| {
+            let (certificate, key) = Authority::create(name, 1, NOW_S).unwrap();
+            Authority::load(certificate.as_bytes(), key.as_bytes()).unwrap()
+        });
+        let revoke = |ca: &Authority, serial: u8, previous: &Secret| {
+            let record = IssuedCertificate {
+                issuer: ca.id().0,
+                serial: vec![serial],
+                name: "anna".into(),
+                alternative_names: Vec::new(),
+                is_gateway: false,
+                issued_at: NOW_S,
+                expires_at: NOW_S + 1,
+                revoked_at: Some(NOW_S),
+            };
+            ca.crl(&[record], previous.as_bytes(), NOW_S).unwrap()
+        };
+        let file = revoke(&own, 3, &revoke(&own, 2, &revoke(&other, 1, &Secret::default())));
+        let serials = |ca: &Authority| Vec::from_iter(ca.read_crls(file.as_bytes()).0.into_keys().flatten());
+        assert_eq!([serials(&own), serials(&other)], [vec![2, 3], vec![1]]);
+    }
+}

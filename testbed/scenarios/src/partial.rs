@@ -12,6 +12,8 @@ use crate::prelude::*;
 scenarios! {
     /// a follower's disk stalls
     "partial::disk" => |env| taken_out(env, Resource::Disk, Both, Role::Follower, "cannot flush its log"),
+    /// the leader's disk stalls: it keeps serving, and enforces revisions that change its networks
+    "partial::leader_disk" => leader_disk,
     /// the holder can no longer be dialled over TCP
     "partial::tcp" => |env| taken_out(env, Resource::TcpPort, Inbound, Role::Holder, "TCP port 7400 is blocked from"),
     /// the leader's large frames are lost
@@ -58,6 +60,8 @@ fn taken_out(env: &TestEnv, resource: Resource, direction: Direction, role: Role
             healthy.apply(&format!("{}\n# {revision}", Gateway::default().toml()))?;
         }
         healthy.cli_ok(&["terminate", "--connection", "clients"])?;
+        let token = healthy.json(&["api", "token", "create", "monitor", "--role", "viewer"])?;
+        ensure!(token["unanswered"][0]["node"] == victim.to_string(), "the token's result omits {victim}");
     }
     partial.repair()?;
     expect_recovery(&partial.fixture.cluster)?;
@@ -74,6 +78,18 @@ fn taken_out(env: &TestEnv, resource: Resource, direction: Direction, role: Role
         })?;
     }
     Ok(())
+}
+
+fn leader_disk(env: &TestEnv) -> Result {
+    let fault =
+        PartialFault { resource: Resource::Disk, direction: Both, extent: AllPeers, role: Role::Leader };
+    let partial = start(env, fault)?;
+    let (cluster, mut gateway) = (&partial.fixture.cluster, Gateway::default());
+    for pool in ["10.201.0.0/24", "10.202.0.0/24"] {
+        gateway.pools.push(pool.to_owned());
+        cluster.node(partial.peer).apply(&gateway.toml())?;
+    }
+    expect_none_was_faulty(cluster)
 }
 
 fn one_link(env: &TestEnv) -> Result {

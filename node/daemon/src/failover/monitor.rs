@@ -22,7 +22,7 @@ use tokio::sync::watch;
 
 use crate::cluster::settings::ClusterSettings;
 use crate::failover::detector::Detector;
-use crate::failover::judgement::{Judgement, Symptoms};
+use crate::failover::judgement::{Judgement, Symptoms, Traffic};
 use crate::failover::lease_length::LeaseReport;
 use crate::failover::liveness::{Liveness, MemberStatus, PeerState};
 use crate::failover::pacing::Pacing;
@@ -145,15 +145,15 @@ impl PeerMonitor {
             return false;
         };
         let owned = || state.segments().owned_by(node).map(|(segment, _)| segment);
-        let has_nat = owned().any(|segment| self.0.pinned.borrow().contains(&segment));
         let has_own_addresses = state.members().has_own_addresses(node);
-        let has_bound_tunnels = if has_own_addresses { state.sas().count(owned()).ike > 0 } else { has_nat };
         let is_holder = !has_own_addresses && owned().any(|segment| segment == Segment(0));
-        let relays_for_others = is_holder || self.0.settings.get().is_some_and(ClusterSettings::is_external);
-        let needs_relay = fault.needs_relay && !(has_own_addresses && has_nat);
-        let may_carry_traffic = !needs_relay || !fault.symptoms.stop_the_relay(relays_for_others);
+        let traffic = Traffic {
+            has_nat: owned().any(|segment| self.0.pinned.borrow().contains(&segment)),
+            own_tunnels: has_own_addresses.then(|| state.sas().count(owned()).ike > 0),
+            relays_for_others: is_holder || self.0.settings.get().is_some_and(ClusterSettings::is_external),
+        };
         let is_draining = state.members().get(node).is_some_and(|member| member.draining != Draining::No);
-        !(has_bound_tunnels && may_carry_traffic && fault.may_keep_tunnels) || is_draining
+        is_draining || !traffic.stays_despite(fault)
     }
 
     pub fn needs_no_relay(&self) -> bool {

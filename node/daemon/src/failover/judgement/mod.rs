@@ -23,6 +23,7 @@ mod peer;
 mod symptoms;
 #[cfg(test)]
 mod tests;
+mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +33,7 @@ use peer::Peer;
 use raft::LogActivity;
 use raft::state::{Members, NodeId};
 pub use symptoms::Symptoms;
+pub use traffic::Traffic;
 
 use crate::failover::probe::Probe;
 use crate::proto::NodeReport;

@@ -4,7 +4,7 @@ use crypto::certificate::{OcspStatus, PathLink, Responders, RevocationSources};
 
 use super::*;
 use crate::revocation::ocsp::{answer, ask, record, refresh};
-use crate::revocation::sources::Key;
+use crate::revocation::sources::{Failure, Key};
 
 const UNAVAILABLE: &str = "ocsp-unavailable";
 const UNAUTHORIZED: &[u8] = &[0x30, 3, 0x0a, 1, 6];
@@ -84,6 +84,27 @@ async fn responder_of_other_certificates_hides_no_failure() {
         answer(updater.shared.clone(), Request { missing, settled }, Arc::new(Semaphore::new(1))).await;
         updater.responder(&root, other, |it| it.on_answer(Instant::now()));
         assert!(updater.health().contains(UNAVAILABLE), "{own}");
+    }
+}
+
+#[tokio::test]
+async fn current_crl_stands_in_only_for_a_learned_responder() {
+    let root = Ca::root("corp");
+    let (ca, configuration) = (certificates(&root).remove(0), following(&root));
+    let sources = RevocationSources { follows_ocsp_urls: true, ..Default::default() };
+    configuration.revocations.set_sources(sources);
+    let learned = alone(&configuration);
+    learned.cache().responders().learn(CLOSED_PORT, &ca, IssuerId::of(&ca));
+    for (mut updater, is_configured) in [(learned, false), (asking(&[&root], &[CLOSED_PORT]), true)] {
+        updater.update_sources();
+        let failure = Failure::new(Instant::now(), "refused".into(), None);
+        updater.responder(&root, CLOSED_PORT, |it| it.failure = Some(failure));
+        updater.put_file(&root, &root.revoke(&[], VALID_PERIOD));
+        assert_eq!(updater.health().contains(UNAVAILABLE), is_configured);
+        assert!(
+            updater.health_at(VALID_PERIOD.1 as i64 + 86_400).contains(UNAVAILABLE),
+            "the CRL has expired"
+        );
     }
 }
 
