@@ -109,7 +109,7 @@ pub struct ConfigChange {
     /// The revision that added the old value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub added: Option<ConfigOrigin>,
-    /// The revision whose change this one undoes: before it, the key was as in `new`.
+    /// The revision whose change this one undoes: before it, the key or an item of its list was as in `new`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undoes: Option<u64>,
 }

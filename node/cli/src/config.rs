@@ -100,7 +100,8 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
         }
         ConfigCommand::Apply { file, comment, base, if_revision } => {
             let (source, ca_dirs) = load(&file, context)?;
-            if base.or(if_revision).is_none() && std::io::stdin().is_terminal() {
+            if base.or(if_revision).is_none() && context.has_terminal() && context.out.format == Format::Table
+            {
                 confirm_if_outdated(&source, context)?;
             }
             let if_revision = base.or(if_revision);

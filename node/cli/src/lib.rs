@@ -64,6 +64,7 @@ mod version;
 mod wait;
 
 use std::ffi::OsString;
+use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -322,6 +323,11 @@ impl Context {
         self.out
             .warn(&format!("warning: the change is committed, but not yet in force on {}", late.join(", ")));
         Ok(Exit::TimedOut)
+    }
+
+    /// Returns whether a person would see a question, and can answer it.
+    pub fn has_terminal(&self) -> bool {
+        std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
     }
 
     pub fn client(&self) -> Result<Client, UserError> {

@@ -1,7 +1,7 @@
 //! `pontoon profile [USER] --for CLIENT`: writes the file that configures a user's device.
 
 use std::fs::File;
-use std::io::{IsTerminal as _, Read as _};
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -85,7 +85,7 @@ pub fn execute(args: &ProfileArgs, context: &Context) -> Result<Exit, UserError>
     };
     let given = args.password_file.as_deref().map(|file| password::text_from_file(file, &context.out));
     let mut reply = call(given.transpose()?)?;
-    if lacks_password(&reply.settings) && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
+    if lacks_password(&reply.settings) && context.has_terminal() {
         let typed = password::prompt(&format!("Password of {user} (empty to add it later): "))?;
         if !typed.is_empty() {
             reply = call(Some(typed))?;

@@ -71,7 +71,7 @@ impl GatewaySource {
                 break;
             }
             let flat = source.flattened(key);
-            for change in changes.iter_mut().filter(|it| flat.values.get(&it.key) == it.new.as_ref()) {
+            for change in changes.iter_mut().filter(|it| returns_to(it, flat.values.get(&it.key))) {
                 change.undoes.get_or_insert(revision);
             }
             if changes.iter().any(lacks_origin) {
@@ -156,6 +156,19 @@ impl GatewaySource {
     }
 }
 
+/// Returns whether `change` makes its key, or an item of its list, as it was with the `earlier` value.
+fn returns_to(change: &api::ConfigChange, earlier: Option<&String>) -> bool {
+    let [old, new, before] = [change.old.as_ref(), change.new.as_ref(), earlier].map(|value| {
+        // Within a string, a quotation mark is escaped.
+        let items = value.into_iter().flat_map(|it| it.split(", \""));
+        HashSet::<&str>::from_iter(items.map(|it| it.trim_matches(['[', ']', '"'])))
+    });
+    let adds_again = new.difference(&old).any(|it| before.contains(it));
+    let drops_addition =
+        old.len() > 1 && earlier.is_some() && old.difference(&new).any(|it| !before.contains(it));
+    earlier == change.new.as_ref() || adds_again || drops_addition
+}
+
 /// Returns the names that both lists have, in the old and in the new order, from the first that has moved to the last.
 fn reordered(old: &[String], new: &[String]) -> Option<[String; 2]> {
     let [old, new] = [(old, new), (new, old)].map(|(names, others)| {
@@ -222,6 +235,22 @@ mod tests {
             current.trace_origins(revision, &older, &mut changes, &key);
             let origins = changes.iter().map(|change| change.added.map(|it| (it.revision, it.or_earlier)));
             assert_eq!(origins.collect::<Vec<_>>(), expected);
+        }
+    }
+
+    #[test]
+    fn list_returns_to_an_earlier_state_item_by_item() {
+        for (earlier, old, new, expected) in [
+            (r#"["a", "m"]"#, r#"["a"]"#, r#"["a", "m", "b"]"#, true),
+            (r#""m""#, r#""a""#, r#"["a", "m"]"#, true),
+            (r#"["a"]"#, r#"["a", "c"]"#, r#"["a", "b"]"#, true),
+            (r#"["a", "m"]"#, r#"["a"]"#, r#"["a", "b"]"#, false),
+            (r#"["a", "m"]"#, r#"["a", "m", "c"]"#, r#"["a", "c"]"#, false),
+            (r#""O=x, CN=m""#, r#""a""#, r#""O=x, CN=b""#, false),
+        ] {
+            let [old, new, earlier] = [old, new, earlier].map(|it| Some(it.to_owned()));
+            let change = api::ConfigChange { key: "ids".into(), old, new, added: None, undoes: None };
+            assert_eq!(returns_to(&change, earlier.as_ref()), expected, "{change:?}");
         }
     }
 

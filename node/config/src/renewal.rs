@@ -16,9 +16,13 @@ use crate::{Diagnostic, GatewaySource, compile_committed, rejection_error};
 impl GatewaySource {
     /// Puts the certificates and keys of the revision in force in place of those that they have replaced. `history` begins with
     /// that revision, and goes back. If earlier revisions were dropped, `dropped_before_s` is the Unix time of its oldest.
-    /// Returns the names of the certificates' files. A certificate that does not fit is left out.
-    pub fn keep_renewed(&mut self, history: &[GatewaySource], dropped_before_s: Option<i64>) -> Vec<String> {
-        let Some(current) = history.first() else { return Vec::new() };
+    /// Returns the names of the certificates' files. Fails if the renewal of one does not fit this source.
+    pub fn keep_renewed(
+        &mut self,
+        history: &[GatewaySource],
+        dropped_before_s: Option<i64>,
+    ) -> Result<Vec<String>, UserError> {
+        let Some(current) = history.first() else { return Ok(Vec::new()) };
         let age = |wanted: &Certificate| {
             history.iter().rposition(|it| it.files.values().any(|file| leaf(file).as_ref() == Some(wanted)))
         };
@@ -56,18 +60,27 @@ impl GatewaySource {
             if candidates.iter().any(|(leaf, ..)| leaf == applied) {
                 continue;
             }
-            let renewed = candidates.into_iter().filter(|(leaf, ..)| was_replaced(applied, leaf)).find_map(
-                |(_, chain, key, names)| {
-                    let name = connections.iter().find(|it| names.contains(it)).unwrap_or(&connections[0]);
-                    self.with_certificate(chain, key, Some(name)).ok()
-                },
-            );
-            if let Some(renewed) = renewed {
-                *self = renewed;
-                kept.push((*chain_file).to_owned());
-            }
+            let is_renewal = |leaf: &Certificate| {
+                Identity::all_of(applied).iter().any(|id| id.is_named_by(leaf)) && was_replaced(applied, leaf)
+            };
+            let renewals = candidates.into_iter().filter(|(leaf, ..)| is_renewal(leaf));
+            let attempts = renewals.map(|(_, chain, key, names)| {
+                let name = connections.iter().find(|it| names.contains(it)).unwrap_or(&connections[0]);
+                self.with_certificate(chain, key, Some(name))
+            });
+            let Some(renewed) = attempts.reduce(Result::or) else { continue };
+            *self = renewed.map_err(|error| {
+                UserError::usage(format!(
+                    "{chain_file} has been renewed, and the renewal does not fit; nothing was changed"
+                ))
+                .why(error.why.map_or(error.what.clone(), |why| format!("{}\n{why}", error.what)))
+                .hint(
+                    "pontoon config edit   (starts from the revision in force, and accepts any certificate)",
+                )
+            })?;
+            kept.push((*chain_file).to_owned());
         }
-        kept
+        Ok(kept)
     }
 
     /// Returns a validated copy in which `chain` and `key`, both in PEM, replace the files of the connections whose
@@ -198,9 +211,28 @@ mod tests {
             ("an unchanged file after a rollback", &old, vec![&old, &new, &old], &old),
         ] {
             let mut source = applied.clone();
-            let kept = source.keep_renewed(&Vec::from_iter(history.into_iter().cloned()), None);
+            let kept = source.keep_renewed(&Vec::from_iter(history.into_iter().cloned()), None).unwrap();
             assert_eq!((&source, kept.len()), (expected, usize::from(applied != expected)), "{what}");
         }
+    }
+
+    #[test]
+    fn renewal_that_does_not_fit_refuses_the_file_and_another_identity_is_no_renewal() {
+        let (a, b) = (["a", "gw.pem", "gw.key"], ["b", "gw.pem", "gw.key"]);
+        let with = |connections: &[[&str; 3]], subject: &str, names: &[&str]| {
+            let (own, mut source) =
+                (Ca::root("corp").issue(subject, names, Key::P256), stored(connections, ""));
+            let files = [("gw.pem", own.certificate), ("gw.key", own.key)];
+            source.files.extend(files.map(|(name, it)| (name.to_owned(), Secret::from(it.into_bytes()))));
+            source
+        };
+        let mut old = with(&[b, a], "gateway", &["gw.example.org", "old.example.org"]);
+        old.toml = old.toml.replacen("gw.example.org", "old.example.org", 1);
+        let apply = |current| old.clone().keep_renewed(&[current, old.clone()], None);
+        assert!(
+            apply(with(&[a], "gateway", &["gw.example.org"])).unwrap_err().what.contains("has been renewed")
+        );
+        assert!(apply(with(&[a], "other", &["other.example.org"])).unwrap().is_empty());
     }
 
     #[test]
@@ -215,7 +247,7 @@ mod tests {
             stored(&[["a", "gw.pem", "gw.key"]], "").with_certificate(&chain, &key, None).unwrap()
         };
         for (ca, year, is_kept) in [("corp", 2023, true), ("corp", 2025, false), ("public", 2023, false)] {
-            let kept = from(ca, year).keep_renewed(&[from("corp", 2024)], None);
+            let kept = from(ca, year).keep_renewed(&[from("corp", 2024)], None).unwrap();
             assert_eq!(!kept.is_empty(), is_kept, "{ca} {year}");
         }
     }
@@ -233,8 +265,11 @@ mod tests {
         beside.files = applied.files.clone();
         beside.files.extend(["gw.pem", "gw.key"].map(|name| (name.to_owned(), files[name].clone())));
         let history = [new, old];
-        assert!(beside.keep_renewed(&history, None).is_empty(), "a further connection is not a renamed one");
-        assert_eq!(applied.keep_renewed(&history, None), ["old.pem"]);
+        assert!(
+            beside.keep_renewed(&history, None).unwrap().is_empty(),
+            "a further connection is not a renamed one"
+        );
+        assert_eq!(applied.keep_renewed(&history, None).unwrap(), ["old.pem"]);
         assert_eq!(applied.files["old.pem"], files["gw.pem"]);
     }
 
@@ -245,7 +280,7 @@ mod tests {
         let new = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
         for connections in [[a, added], [added, a], [a, ["added", "both.pem", "both.pem"]]] {
             let mut applied = GatewaySource { files: old.files.clone(), ..stored(&connections, "") };
-            applied.keep_renewed(&[new.clone(), old.clone()], None);
+            applied.keep_renewed(&[new.clone(), old.clone()], None).unwrap();
             for [_, chain_file, _] in connections {
                 assert_eq!(leaf(&applied.files[chain_file]), leaf(&files["gw.pem"]), "{connections:?}");
             }
@@ -258,7 +293,7 @@ mod tests {
         let files = with_all_files("").files;
         let new = old.with_certificate(&files["gw.pem"], &files["gw.key"], Some("a")).unwrap();
         let mut applied = old.clone();
-        applied.keep_renewed(&[new.clone(), old], None);
+        applied.keep_renewed(&[new.clone(), old], None).unwrap();
         assert_eq!(applied, new);
     }
 
@@ -267,7 +302,7 @@ mod tests {
         let (old, files) = (stored(&[["a", "both.pem", "both.pem"]], ""), with_all_files("").files);
         let new = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
         let mut applied = old.clone();
-        applied.keep_renewed(&[new.clone(), old], None);
+        applied.keep_renewed(&[new.clone(), old], None).unwrap();
         assert_eq!(applied, new);
     }
 

@@ -123,7 +123,8 @@ impl GatewaySource {
     #[must_use]
     pub fn with_dialect(mut self, dialect: Dialect) -> GatewaySource {
         for (marked, marker) in DIALECT_MARKERS {
-            if marked == dialect {
+            // The CLI of 0.4.0 knows no later marker, and would read the revision as one of the first dialect.
+            if marked == dialect || (Dialect::V5..dialect).contains(&marked) {
                 self.files.insert(marker.to_owned(), Secret::from_slice(b"1"));
             } else {
                 self.files.remove(marker);
@@ -469,7 +470,8 @@ psk = { file = "y.psk" }
         assert_eq!(Dialect::of_cluster_version(raft_state::LATEST_VERSION), Dialect::LATEST);
         let mut source = GatewaySource::default();
         for (version, stored) in [
-            (4, &["pontoon:dialect-4"][..]),
+            (6, &["pontoon:dialect-5", "pontoon:dialect-6"][..]),
+            (4, &["pontoon:dialect-4"]),
             (3, &["pontoon:dialect-3"]),
             (2, &["pontoon:dialect-2"]),
             (1, &[]),

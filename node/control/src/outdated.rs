@@ -48,12 +48,12 @@ pub(crate) async fn keep_renewed<B: ConfigStore>(
     let history: Vec<_> = history.into_iter().map(|it| it.source).collect();
     blocking(move || {
         let notice = |file| format!(
-            "{file} is older than the certificate in force, which stays; `pontoon config certificate` installs it"
+            "{file} is older than the certificate in force, which stays; to install {file} anyway, use `pontoon config certificate`"
         );
-        let notices = source.keep_renewed(&history, dropped_before_s).into_iter().map(notice).collect();
-        (source, notices)
+        let notices = source.keep_renewed(&history, dropped_before_s)?.into_iter().map(notice).collect();
+        Ok((source, notices))
     })
-    .await
+    .await?
 }
 
 fn unix_time_s(rfc3339: &str) -> Option<i64> {

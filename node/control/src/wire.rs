@@ -132,7 +132,7 @@ pub struct UsersPage {
 }
 
 /// One user of `call::ImportUsers`, with the fields of `call::ChangeUser`.
-#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImportedUser {
     pub name: String,
@@ -176,7 +176,7 @@ pub struct ConfirmReply {
 }
 
 /// Secret bytes, in hexadecimal on the wire.
-#[derive(Debug, JsonSchema)]
+#[derive(Clone, Debug, JsonSchema)]
 #[schemars(with = "String")]
 pub struct HexSecret(pub Secret);
 

@@ -112,7 +112,7 @@ health_codes! {
     RevocationsUnchecked, "revocations-unchecked", Warning, "name a reachable source in `crl` or `ocsp.url` of the authority; to reject such certificates, set `remote.revocation` to ifuri";
     CertificateExpiring, "certificate-expiring", Warning, "renew the gateway certificate and run `pontoon config apply`; tunnels stay up";
     ForwardingLossy, "forwarding-lossy", Warning, "repair the inside network between the two nodes";
-    ApiCertificate, "api-certificate", Warning, "correct the files of api_cert and api_key; the API keeps its previous certificate until a restart, and tunnels are not affected";
+    ApiCertificate, "api-certificate", Warning, "correct the files of api_cert and api_key; until then, the API accepts no connection after a restart; tunnels are not affected";
     CaExpired, "ca-expired", Warning, "replace or remove the CA certificate in [authorities] and run `pontoon config apply`";
     CaExpiring, "ca-expiring", Warning, "add the new CA certificate to [authorities] and reissue the peers' certificates";
     OcspUnavailable, "ocsp-unavailable", Warning, "check the responder, and this node's DNS and route to it; until then, CRLs or `revocation` decide whether certificates are accepted";

@@ -16,7 +16,7 @@ mod templates;
 #[cfg(test)]
 mod tests;
 
-use std::io::{BufRead, IsTerminal as _};
+use std::io::BufRead;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -155,7 +155,7 @@ pub fn execute(args: &SetupArgs, context: &Context) -> Result<Exit, UserError> {
         firewall.configure()?;
         return context.finish(&firewall, Firewall::text, Firewall::rows);
     }
-    let has_terminal = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+    let has_terminal = context.has_terminal();
     let mut stdin = std::io::stdin().lock();
     let mut ask = Questions::new(has_terminal.then_some(&mut stdin as &mut dyn BufRead));
     let plan = plan::plan(args, &host, &mut ask)?;

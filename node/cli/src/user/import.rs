@@ -13,7 +13,8 @@ use node_api::output::{Rows, counted};
 use node_api::text::abridged;
 use node_api::{UsersImported, rows, table};
 use node_control::call::{self, CLOSE_TUNNEL};
-use node_control::wire::HexSecret;
+use node_control::is_unknown_request;
+use node_control::wire::{HexSecret, ImportedUser};
 
 use super::sheet::Sheet;
 use super::{explain_unknown, password, unanswered};
@@ -63,7 +64,16 @@ pub fn execute(args: ImportArgs, context: &Context) -> Result<Exit, UserError> {
         user.keep_password = true;
         passwords.insert(user.name.clone(), password);
     }
-    let done = context.slow_call(call::ImportUsers { users, update, accept_risk }, TIMEOUT);
+    let send = |users: Vec<ImportedUser>| {
+        context.slow_call(call::ImportUsers { users, update, accept_risk: accept_risk.clone() }, TIMEOUT)
+    };
+    let done = match send(users.clone()) {
+        Err(error) if is_unknown_request(&error) && users.iter().any(|it| it.groups_split_at_spaces) => {
+            context.out.warn("warning: the daemon's release reads each word in a cell of groups as a group");
+            send(users.into_iter().map(|it| ImportedUser { groups_split_at_spaces: false, ..it }).collect())
+        }
+        done => done,
+    };
     let done = done.map_err(|error| match error.exit == Exit::TimedOut && generate {
         true => error.hint("pontoon user list   (the generated passwords were not printed)"),
         false => explain_unknown(error),

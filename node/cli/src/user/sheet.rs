@@ -20,6 +20,9 @@ use crate::time;
 /// The characters 0x80 to 0x9f of Windows-1252. The others equal their Unicode code points.
 const WINDOWS_1252: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
 
+/// Parsed, the cells of a line take up to 50 times its size.
+const LINE_LEN_MAX: usize = 64 << 10;
+
 #[derive(Debug, Default)]
 pub struct Sheet {
     pub users: Vec<ImportedUser>,
@@ -33,6 +36,10 @@ impl Sheet {
     pub fn read(bytes: &[u8], ignored: &[String]) -> Result<Sheet, String> {
         let mut sheet = Sheet::default();
         let text = sheet.decode(bytes)?;
+        if let Some(at) = text.as_bytes().split(|&byte| byte == b'\n').position(|it| it.len() > LINE_LEN_MAX)
+        {
+            return Err(format!("line {} exceeds {LINE_LEN_MAX} bytes", at + 1));
+        }
         // Excel reads the separator from such a first line.
         let (separator, text) = match text.as_bytes().strip_prefix(b"sep=").and_then(<[u8]>::split_first) {
             Some((&separator, rest)) => (Some(separator), rest),
@@ -249,6 +256,7 @@ mod tests {
             ("Unit, team;name;Room\nsecret;anna;7", "--ignore-column 'Unit, team' --ignore-column Room"),
             ("Staff\n\nname\n*", "line 4, column 1"),
             ("Staff\nname,password", "no users"),
+            (&format!("name\nanna{}", ",".repeat(LINE_LEN_MAX)), "line 2 exceeds"),
             ("name,user\na,b", "column 2 has the same meaning"),
             ("name,password\r\n\r\nanna,top,secret\r\n", "line 3, column 3"),
             ("name,comment\nanna,\"secret\nbob,\n", "line 2 has an unpaired"),

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use ipsec::policy::{Gateway, UserName};
 use ipsec::types::Millis;
 use node_api::error::UserError;
+use node_api::text::findings;
 use node_api::{UserAction, UsersImported};
 use node_control::config::blocking;
 use node_control::wire::ImportedUser;
@@ -63,12 +64,12 @@ fn prepare(
     {
         let name = parse_name(&name)?;
         let groups = settings.groups.as_deref().unwrap_or_default();
-        let known = groups.iter().filter(|group| gateway.access.has_rule_for(group)).count();
-        if groups_split_at_spaces && known > 0 && known < groups.len() {
+        let unknown = Vec::from_iter(groups.iter().filter(|it| !gateway.access.has_rule_for(it)).cloned());
+        if groups_split_at_spaces && (1..groups.len()).contains(&unknown.len()) {
             return Err(UserError::usage(format!(
                 "the groups of {name} may be the words of one name; nothing was changed"
             ))
-            .why("spaces separate them, and the access rules name only some")
+            .why(format!("spaces separate them, and no access rule names {}", findings(&unknown)))
             .hint("separate groups by commas or semicolons, and write a name without spaces"));
         }
         let (action, list, password_hash) = match state.users().get(&name) {
@@ -97,7 +98,7 @@ fn prepare(
     done.notices = unknown_groups(&changes, gateway);
     let changes = [releases(&changes, state, now), changes].concat();
     if changes.len() > USERS_PER_COMMAND_MAX {
-        return Err(too_large());
+        return Err(too_large().why("a user counts twice if an earlier row takes the user's fixed address"));
     }
     let command = Command::ChangeUsers(changes);
     if command.encode().len() > USERS_COMMAND_LEN_MAX { Err(too_large()) } else { Ok((command, done)) }
