@@ -44,7 +44,7 @@ pub struct ClusterCertificates {
     /// As in `CertificateRecord`.
     pub issuer: Option<String>,
     pub certificates: Vec<CertificateRecord>,
-    /// The connected peers that have a certificate of this CA, but no record.
+    /// The connected peers, and the gateway, if they have a certificate of this CA that has no record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unrecorded: Vec<String>,
     /// The serial numbers that only a CRL revokes, while another certificate of the same name is valid.

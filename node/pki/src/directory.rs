@@ -120,8 +120,10 @@ impl Directory {
         Ok(issued)
     }
 
-    /// Adds records and revocations. A new CRL keeps the entries of the old one, which may have no record.
+    /// Adds the records and revocations of this CA. A new CRL keeps the entries of the old one, which may have no record.
     pub fn record(&mut self, records: &[IssuedCertificate], now_s: u64) -> Result<(), UserError> {
+        let records =
+            &Vec::from_iter(records.iter().filter(|it| it.issuer == self.authority.id().0).cloned());
         let own: BTreeSet<&Vec<u8>> = self.records.iter().map(|it| &it.serial).collect();
         self.copied.extend(records.iter().map(|it| &it.serial).filter(|it| !own.contains(it)).cloned());
         self.records = merged(&self.records, records);

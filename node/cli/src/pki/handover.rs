@@ -14,7 +14,7 @@ use ipsec::policy::Gateway;
 use node_api::error::UserError;
 use node_api::text::abridged;
 use node_api::{CertificateKind, ClusterCertificates};
-use node_config::GatewaySource;
+use node_config::{GatewaySource, node_toml};
 use node_control::{call, is_unknown_request};
 use node_pki::directory::{self, Directory, IN_CLUSTER, RECORDS};
 use node_pki::{files, record};
@@ -22,7 +22,7 @@ use raft_state::IssuedCertificate;
 
 use super::missed::Missed;
 use super::now_s;
-use super::store::{TIMEOUT, list};
+use super::store::{DEFAULT_DIR, TIMEOUT, list};
 use crate::Context;
 
 /// The records in one call, well within the limits of a request.
@@ -34,7 +34,7 @@ pub(super) const NAMES_LISTED_MAX: usize = 100;
 pub struct CaDirs {
     /// The ID of the CA whose key the configuration has.
     issuer: Option<String>,
-    /// The directory of that key, unless it is that of another CA.
+    /// The directory of that CA, or else that of its key, unless it belongs to another CA.
     pub of_key: Option<PathBuf>,
     /// Those in which it names other files, such as the CRL.
     others: BTreeSet<PathBuf>,
@@ -43,14 +43,19 @@ pub struct CaDirs {
 impl CaDirs {
     /// `path` is the file from which `source` was read.
     pub fn of(path: &Path, source: &GatewaySource, gateway: Option<&Gateway>) -> CaDirs {
-        let dir_of = |file: &str| Some(Path::new(".").join(path.parent()?).join(file).parent()?.to_owned());
+        let dir_of =
+            |file: &str| Path::new(".").join(path.parent()?).join(file).parent()?.canonicalize().ok();
         let ca = gateway.and_then(|it| it.issuing_ca.as_ref());
-        let of_key = ca.and_then(|ca| {
-            dir_of(&ca.key_file).filter(|dir| Directory::issuer(dir).is_none_or(|id| id == ca.id))
-        });
         let mut others: BTreeSet<PathBuf> =
             source.named_files().filter_map(|(file, _)| dir_of(file)).collect();
-        others.retain(|dir| Some(dir) != of_key.as_ref() && Directory::issuer(dir).is_some());
+        others.retain(|dir| Directory::issuer(dir).is_some());
+        let of_key = ca.and_then(|ca| {
+            let (beside_key, has_ca) =
+                (dir_of(&ca.key_file), |dir: &&PathBuf| Directory::issuer(dir) == Some(ca.id));
+            let found = beside_key.iter().chain(&others).find(has_ca).cloned();
+            found.or(beside_key.filter(|dir| !others.contains(dir)))
+        });
+        others.retain(|dir| Some(dir) != of_key.as_ref());
         CaDirs { issuer: ca.map(|ca| hex::encode(ca.id.0)), of_key, others }
     }
 }
@@ -62,17 +67,7 @@ pub fn around_apply<T>(
     context: &Context,
     apply: impl FnOnce() -> Result<T, UserError>,
 ) -> Result<T, UserError> {
-    for dir in &dirs.others {
-        match exchange_if_shared(dir, context) {
-            // A daemon of an older release does not know the call.
-            Err(error) if !is_unknown_request(&error) => context.out.warn(&format!(
-                "warning: cannot compare the records of {}: {}",
-                dir.display(),
-                error.what
-            )),
-            _ => {}
-        }
-    }
+    dirs.others.iter().for_each(|dir| exchange_or_warn(dir, context));
     let Some(issuer) = dirs.issuer else { return apply() };
     let (dir, known) = (dirs.of_key, list(None, false, context)?);
     let has_records = dir.as_ref().is_some_and(|dir| files::exists(&dir.join(RECORDS)));
@@ -90,7 +85,7 @@ pub fn around_apply<T>(
     let records = directory::records(dir)?;
     Missed::find(&records, &known)?.warn(dir, context);
     // This revision may drop the CRL, so no revocation is held back.
-    to_cluster(&records, &known, context)?;
+    let has_sent = to_cluster(&records, &known, context)?;
     // The mark goes first, because the revision may be committed although this command is interrupted or fails.
     let was_marked = files::exists(&dir.join(IN_CLUSTER));
     mark(dir, context);
@@ -100,7 +95,34 @@ pub fn around_apply<T>(
         // A mark that stays only makes `pki` ask for the cluster.
         let _ = std::fs::remove_file(dir.join(IN_CLUSTER));
     }
+    if result.is_err() && has_sent {
+        context.out.warn(&format!(
+            "note: the cluster keeps the records that it has received from {}",
+            dir.display()
+        ));
+    }
     result
+}
+
+/// Gives the cluster the records of the usual directories before a user loses access. An earlier release may have left
+/// certificates there.
+pub fn before_user_removal(context: &Context) {
+    let of_setup = Path::new(node_toml::DEFAULT_PATH).with_file_name(DEFAULT_DIR);
+    let dirs = [Path::new(DEFAULT_DIR), &of_setup].into_iter().filter_map(|dir| dir.canonicalize().ok());
+    for dir in BTreeSet::from_iter(dirs).iter().filter(|dir| Directory::has_ca(dir)) {
+        exchange_or_warn(dir, context);
+    }
+}
+
+fn exchange_or_warn(dir: &Path, context: &Context) {
+    // A daemon of an older release does not know the call.
+    if let Some(error) = exchange_if_shared(dir, context).err().filter(|it| !is_unknown_request(it)) {
+        context.out.warn(&format!(
+            "warning: cannot compare the records of {}: {}",
+            dir.display(),
+            error.what
+        ));
+    }
 }
 
 fn exchange_if_shared(dir: &Path, context: &Context) -> Result<(), UserError> {
@@ -157,12 +179,12 @@ pub(super) fn warn_unless_copied(copied: Result<(), UserError>, context: &Contex
     }
 }
 
-/// Gives the cluster the records and revocations that `known`, its whole list, lacks.
+/// Gives the cluster the records and revocations that `known`, its whole list, lacks. Returns whether there were any.
 fn to_cluster(
     records: &[IssuedCertificate],
     known: &ClusterCertificates,
     context: &Context,
-) -> Result<(), UserError> {
+) -> Result<bool, UserError> {
     let is_revoked: BTreeMap<&str, bool> =
         known.certificates.iter().map(|it| (it.serial.as_str(), it.revoked_at.is_some())).collect();
     let mut missing: Vec<_> = records.iter().map(record::to_json).collect();
@@ -182,7 +204,7 @@ fn to_cluster(
             abridged(&names, NAMES_LISTED_MAX, ", ")
         ));
     }
-    Ok(())
+    Ok(!missing.is_empty())
 }
 
 /// Returns whether the cluster issues from the CA with the ID `issuer`, or has records of it.

@@ -17,6 +17,7 @@ use node_api::error::{Exit, UserError};
 use node_api::output::shell_quoted;
 use node_api::text::abridged;
 use node_api::{CertificateRequest, ClusterCertificates, Unanswered};
+use node_config::node_toml::{CONTROL_SOCKET, DEFAULT_PATH};
 use node_control::wire::{HexSecret, IssueReply};
 use node_control::{call, is_unknown_request};
 use node_pki::directory::{Directory, merged};
@@ -88,6 +89,7 @@ impl Store {
         context: &Context,
     ) -> Result<Store, UserError> {
         let is_wanted = |it: &IssuedCertificate| name.is_none_or(|name| purpose.concerns(it, name));
+        let is_valid = |it: &IssuedCertificate| it.revoked_at.is_none() && it.expires_at >= now_s();
         let path = dir.unwrap_or(Path::new(DEFAULT_DIR));
         let directory =
             (dir.is_some() || Directory::has_ca(path)).then(|| Directory::open(path)).transpose()?;
@@ -109,11 +111,16 @@ impl Store {
                 context.out.warn(&format!(
                     "note: using the cluster's authority; add --dir {DEFAULT_DIR} for the other CA"
                 ));
+                if purpose == Purpose::Revoke
+                    && directory.records.iter().any(|it| is_valid(it) && is_wanted(it))
+                {
+                    context.out.warn(&format!(
+                        "warning: that CA has a valid certificate of this name; repeat the command with --dir {DEFAULT_DIR}"
+                    ));
+                }
             } else {
                 handover::check_cluster(&directory, &known, context)?;
-                let is_other = |it: &IssuedCertificate| {
-                    hex::encode(it.issuer) != issuer && it.revoked_at.is_none() && it.expires_at >= now_s()
-                };
+                let is_other = |it: &IssuedCertificate| hex::encode(it.issuer) != issuer && is_valid(it);
                 let mut recorded = known.certificates.iter().filter_map(|it| record::from_json(it).ok());
                 if purpose != Purpose::Issue && recorded.any(|it| is_other(&it) && is_wanted(&it)) {
                     context.out.warn(&format!(
@@ -269,10 +276,23 @@ fn list_beside(directory: &Directory, context: &Context) -> Result<ClusterCertif
             if context.global.remote.api.is_none()
                 && matches!(error.exit, Exit::Unreachable | Exit::Usage) =>
         {
+            // An earlier release has left no mark in a directory whose key it gave to the cluster.
+            if error.exit == Exit::Unreachable && may_be_node(context) {
+                let dir = directory.path.display();
+                context.out.warn(&format!(
+                    "warning: no daemon answers; if a cluster has or had the key of this CA, it misses what is issued or \
+                     revoked now, until you run `pontoon pki list --dir {dir}` on a running node"
+                ));
+            }
             Ok(ClusterCertificates::default())
         }
         listed => listed,
     }
+}
+
+/// Returns whether this host is set up to run a daemon, unlike one that only keeps a CA.
+fn may_be_node(context: &Context) -> bool {
+    context.global.socket != Path::new(CONTROL_SOCKET) || Path::new(DEFAULT_PATH).exists()
 }
 
 fn warn_of_missing_records(listed: &ClusterCertificates, context: &Context) {

@@ -91,6 +91,9 @@ pub struct UpdateArgs {
 }
 
 pub fn execute(command: UserCommand, context: &Context) -> Result<Exit, UserError> {
+    if matches!(command, UserCommand::Disable(_) | UserCommand::Remove(_)) {
+        crate::pki::handover::before_user_removal(context);
+    }
     let changed = match command {
         UserCommand::Add(change) => {
             if let Some(warning) = name_warning(&change.user.name) {

@@ -310,6 +310,8 @@ impl CredentialDirs {
                 .filter(|it| it.subject == last.issuer && !chain.contains(it))
                 .min_by_key(rank)
             && !next.is_self_issued()
+            // Clients may trust that CA itself.
+            && (chain.len() == 1 || next.valid.1 >= now_s)
         {
             chain.push(next.clone());
         }

@@ -15,7 +15,7 @@ fn paths(wanted: impl Fn(&Row) -> bool) -> String {
 fn lower_roles_have_only_the_listed_calls() {
     assert_eq!(
         paths(|row| row.privilege == Privilege::Viewer),
-        "access api_ca attempts cluster_events cluster_version config_history connections join_progress members pki/list routes \
+        "access api_ca attempts cluster_events cluster_version config_history connections join_progress members pki/confirm pki/list routes \
          sas sas_page segments sessions similar_peers status user/list user/show wait whoami"
     );
     assert_eq!(

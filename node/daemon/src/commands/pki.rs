@@ -31,7 +31,8 @@ impl Handle<call::ListCertificates> for Daemon {
         let ca = gateway.issuing_ca.as_deref();
         let (all, policy) = (state.clone(), gateway.clone());
         let find = move || {
-            let unrecorded = policy.issuing_ca.as_ref().map(|ca| Unrecorded::find(&all, ca.id).peers());
+            let unrecorded =
+                Unrecorded::find(&all, &policy, all.records().map(|it| &**it)).map(|it| it.holders());
             let serials = half_revoked(&all, &policy.revocations).into_values().flatten();
             (unrecorded.unwrap_or_default(), serials.map(hex::encode).collect())
         };

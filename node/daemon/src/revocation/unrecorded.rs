@@ -1,12 +1,12 @@
-//! Finds what a CA's directory has done without the cluster: tunnels whose certificates have no record, so that no command can
+//! Finds what a CA's directory has done without the cluster: certificates that have no record, so that no command can
 //! revoke them, and revocations that have missed a certificate of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crypto::certificate::{IssuerId, Revocations};
+use crypto::certificate::{Certificate, IssuerId, Revocations};
+use ipsec::policy::Gateway;
 use ipsec::record::IkeRecord;
-use ipsec::types::Spi;
 use node_api::text::abridged;
 use node_config::active::CurrentGateway;
 use node_config::crl_cache::local_time_s;
@@ -19,42 +19,61 @@ use tokio::sync::broadcast::error::RecvError;
 /// The most peers that the health code names.
 const PEERS_NAMED_MAX: usize = 10;
 
-/// The peers of the tunnels whose certificates from `issuer` have no record.
+/// The most certificates without a record that are remembered.
+const CERTIFICATES_MAX: usize = 1_000;
+
+/// The certificates from the cluster's CA that are known to exist, and have no record: the gateway's, and those that peers have
+/// presented. A peer that disconnects can come back, so its certificate stays.
 pub struct Unrecorded {
     issuer: IssuerId,
-    peers: BTreeMap<Spi, String>,
+    /// The holder of each serial number.
+    holders: BTreeMap<Vec<u8>, String>,
 }
 
 impl Unrecorded {
-    /// Visits all tunnels.
-    pub fn find(state: &State, issuer: IssuerId) -> Unrecorded {
-        let mut found = Unrecorded { issuer, peers: BTreeMap::new() };
-        state.records().for_each(|record| _ = found.update(state, record.spi));
-        found
+    /// Visits the tunnels in `records`. Returns `None` if the cluster does not issue.
+    pub fn find<'a>(
+        state: &State,
+        gateway: &Gateway,
+        records: impl Iterator<Item = &'a IkeRecord>,
+    ) -> Option<Unrecorded> {
+        let ca = gateway.issuing_ca.as_ref()?;
+        let signer = Certificate::from_pem(ca.certificates.as_bytes()).ok()?.into_iter().next()?;
+        let own = gateway.connections.iter().filter_map(|it| it.credential()).map(|it| it.certificate());
+        let own =
+            own.filter(|it| it.names_issuer(&signer)).map(|it| (it.serial.clone(), "the gateway".to_owned()));
+        let mut found = Unrecorded { issuer: ca.id, holders: own.collect() };
+        found.on_records(state);
+        records.for_each(|record| _ = found.on_tunnel(state, record));
+        Some(found)
     }
 
-    /// Returns the identities in alphabetical order.
-    pub fn peers(&self) -> Vec<String> {
-        let distinct: BTreeSet<&String> = self.peers.values().collect();
+    /// Returns the holders in alphabetical order.
+    pub fn holders(&self) -> Vec<String> {
+        let distinct: BTreeSet<&String> = self.holders.values().collect();
         distinct.into_iter().cloned().collect()
     }
 
-    /// Returns whether that has changed the peers.
-    fn update(&mut self, state: &State, spi: Spi) -> bool {
-        let issued = state.record(spi).filter(|record| issuer_of(record) == Some(self.issuer));
-        match issued.filter(|record| state.certificates().of_sa(record).is_none()) {
-            Some(record) => self.peers.insert(spi, record.peer_id.to_string()).is_none(),
-            None => self.peers.remove(&spi).is_some(),
+    /// Returns whether that has changed the holders, as do the next two.
+    fn on_applied(&mut self, state: &State, touched: &Touched) -> bool {
+        match touched {
+            Touched::Ike(spi) => state.record(*spi).is_some_and(|record| self.on_tunnel(state, record)),
+            Touched::Certificates => self.on_records(state),
+            _ => false,
         }
     }
 
-    fn on_applied(&mut self, state: &State, touched: &Touched) -> bool {
-        let suspects = match touched {
-            Touched::Ike(spi) => return self.update(state, *spi),
-            Touched::Certificates => Vec::from_iter(self.peers.keys().copied()),
-            _ => return false,
-        };
-        suspects.into_iter().filter(|spi| self.update(state, *spi)).count() > 0
+    fn on_tunnel(&mut self, state: &State, record: &IkeRecord) -> bool {
+        let Some(link) = record.certified.as_ref().and_then(|it| it.links.first()) else { return false };
+        link.issuer == self.issuer
+            && self.holders.len() < CERTIFICATES_MAX
+            && state.certificates().of_sa(record).is_none()
+            && self.holders.insert(link.serial.clone(), record.peer_id.to_string()).is_none()
+    }
+
+    fn on_records(&mut self, state: &State) -> bool {
+        !self.holders.is_empty()
+            && state.certificates().iter().filter_map(|it| self.holders.remove(&it.serial)).count() > 0
     }
 }
 
@@ -88,18 +107,13 @@ fn report(observe: &Observe, unrecorded: &[String], half_revoked: &[String]) {
     observe.check(HealthCode::CertificatesUnrecorded, !texts.is_empty(), || texts.join("; "));
 }
 
-/// Returns the CA that has issued the peer's certificate.
-pub fn issuer_of(record: &IkeRecord) -> Option<IssuerId> {
-    Some(record.certified.as_ref()?.links.first()?.issuer)
-}
-
 /// Keeps `certificates-unrecorded` current. Runs until the process exits.
 pub(super) async fn watch(cluster: Cluster, gateway: CurrentGateway, observe: Observe) {
     let mut enforced = gateway.enforced();
     loop {
         let (mut applied, state, policy) = (cluster.applied(), cluster.state(), Arc::clone(&gateway.load()));
         let find = move || {
-            let unrecorded = policy.issuing_ca.as_ref().map(|ca| Unrecorded::find(&state, ca.id));
+            let unrecorded = Unrecorded::find(&state, &policy, state.records().map(|it| &**it));
             (unrecorded, Vec::from_iter(half_revoked(&state, &policy.revocations).into_keys()))
         };
         let (mut unrecorded, half_revoked) = run_blocking(find).await.unwrap_or_default();
@@ -110,7 +124,7 @@ pub(super) async fn watch(cluster: Cluster, gateway: CurrentGateway, observe: Ob
             tokio::select! {
                 Ok(()) = enforced.changed() => break,
                 _ = ticker.tick(), if has_changed => {
-                    report(&observe, &unrecorded.as_ref().map(Unrecorded::peers).unwrap_or_default(), &half_revoked);
+                    report(&observe, &unrecorded.as_ref().map(Unrecorded::holders).unwrap_or_default(), &half_revoked);
                     has_changed = false;
                 }
                 notification = applied.recv(), if has_watch => match notification {

@@ -120,6 +120,7 @@ fn handover(env: &TestEnv) -> Result {
         0,
         &["cluster's authority"],
     )?;
+    ensure!(cluster.node(edge).health_text("certificates-unrecorded").is_err(), "the records are complete");
     expect_script(&cluster, edge, "pontoon pki issue bob --san robert", 0, &["cluster's authority"])?;
 
     cluster.node(edge).apply(&gateway_toml(&dir, &format!("key = \"{dir}/ca.key\""), "relaxed"))?;
@@ -162,7 +163,7 @@ fn handover(env: &TestEnv) -> Result {
 
     cluster.stop(edge)?;
     let offline = "rm pki/in-cluster; pontoon pki issue carol";
-    expect_script(&cluster, edge, offline, 0, &["the CA in the directory"])?;
+    expect_script(&cluster, edge, offline, 0, &["the CA in the directory", "no daemon answers"])?;
     cluster.restart_and_wait(edge)?;
     check_late_handover(&cluster, edge, &dir)
 }
@@ -198,9 +199,16 @@ fn check_late_handover(cluster: &Cluster, edge: Edge, dir: &str) -> Result {
     client.load(&Connection { own, ca: Some(read("ca.pem")?), ..Connection::client("carol") })?;
     client.initiate("carol")?;
     cluster.node(edge).wait_health("certificates-unrecorded", Some("carol"), TIMEOUT)?;
-    expect("pontoon user add carol --generate; pontoon user remove carol", &["has no record"])?;
-    expect("pontoon pki list --dir pki", &["had no record of the certificates of carol"])?;
+    expect("cd /; pontoon user add carol --generate; pontoon user remove carol", &["has no record"])?;
+    expect(
+        "pontoon terminate --peer carol; sleep 2; pontoon status",
+        &["no record of the certificates of carol"],
+    )?;
+    let disable = "pontoon user add carol --generate; pontoon user disable carol";
+    expect(disable, &["had no record of the certificates of carol"])?;
     cluster.node(edge).wait_health("certificates-unrecorded", None, TIMEOUT)?;
+    expect("pontoon user enable carol", &[])?;
+    client.initiate("carol")?;
     expect("pontoon pki revoke carol", &[])?;
     wait_no_sas(&client, cluster.node(edge), CLOSE_TIMEOUT)
 }

@@ -14,7 +14,7 @@ use node_observe::Event;
 use raft::state::limits::{USERS_COMMAND_LEN_MAX, USERS_PER_COMMAND_MAX};
 use raft::state::{ChangeUser, Command, State, UserAction as Action, UserSettings};
 
-use super::{PasswordConnections, commit, notices, parse_name, unknown_groups, validate};
+use super::{PasswordConnections, commit, notices, parse_name, unknown_groups, unrecorded_notice, validate};
 use crate::daemon::Daemon;
 
 const NOTICES_MAX: usize = 20;
@@ -134,8 +134,9 @@ fn releases(changes: &[ChangeUser], state: &State, at: Millis) -> Vec<ChangeUser
 
 fn first_notices(names: Vec<String>, state: &State, gateway: &Gateway, now: Millis) -> Vec<String> {
     let connections = PasswordConnections::of(gateway);
-    let of_user = |name| notices(&UserName::from_stored(name), state, gateway, &connections, now);
-    let mut all = names.into_iter().flat_map(of_user);
+    let names = Vec::from_iter(names.into_iter().map(UserName::from_stored));
+    let of_users = names.iter().flat_map(|name| notices(name, state, gateway, &connections, now));
+    let mut all = unrecorded_notice(&names, state, gateway).into_iter().chain(of_users);
     let mut first: Vec<String> = all.by_ref().take(NOTICES_MAX).collect();
     first.extend(all.next().map(|_| format!("only the first {NOTICES_MAX} notes are shown")));
     first

@@ -26,10 +26,12 @@ use self::connections::{PasswordConnections, other_ways_in};
 use super::timestamp;
 use crate::cluster::propose::proposal_error;
 use crate::daemon::Daemon;
-use crate::revocation::unrecorded::issuer_of;
+use crate::revocation::unrecorded::Unrecorded;
 
 /// Users in one reply to `call::ListUsers`.
 const PAGE_USERS: usize = 1_000;
+/// The most holders of unrecorded certificates that a notice names.
+const HOLDERS_NAMED_MAX: usize = 10;
 
 impl Handle<call::ListUsers> for Daemon {
     async fn handle(&self, call::ListUsers { after }: call::ListUsers) -> ControlResult<UsersPage> {
@@ -101,6 +103,7 @@ impl Daemon {
         let user =
             user.ok_or_else(|| UserError::failed("the user was added, and removed again at the same time"))?;
         notices.extend(self::notices(&name, &after, &gateway, &connections, now));
+        notices.extend(unrecorded_notice(std::slice::from_ref(&name), &after, &gateway));
         if old.is_none() && after.certificates().of_user(&name).any(|it| it.revoked_at.is_none()) {
             notices.push(format!("{name} already has a certificate, which removing the user would revoke"));
         }
@@ -228,6 +231,22 @@ fn unknown_groups(changes: &[ChangeUser], gateway: &Gateway) -> Vec<String> {
     if unknown.is_empty() { Vec::new() } else { vec![notice] }
 }
 
+/// Returns a notice if one of `names` loses access, now or later, and the cluster may lack a record of the user's certificate.
+fn unrecorded_notice(names: &[UserName], state: &State, gateway: &Gateway) -> Option<String> {
+    let ends = |name: &&UserName| state.users().get(name).is_none_or(|user| user.end().is_some());
+    let leaving = Vec::from_iter(names.iter().filter(ends).map(UserName::identity));
+    let tunnels = leaving.iter().flat_map(|identity| state.records_of_peer(identity)).map(|it| &**it);
+    let holders = Unrecorded::find(state, gateway, tunnels).filter(|_| !leaving.is_empty())?.holders();
+    let has_no_records = state.certificates().iter().next().is_none();
+    let cause = match holders[..] {
+        [] => has_no_records.then(|| "any certificate".to_owned())?,
+        _ => format!("the certificates of {}", abridged(&holders, HOLDERS_NAMED_MAX, ", ")),
+    };
+    Some(format!(
+        "the cluster has no record of {cause}, so it may miss a user's:  pontoon pki list --dir DIR; pontoon pki revoke NAME"
+    ))
+}
+
 /// Returns the facts that could make a change surprising. `state` includes the change.
 fn notices(
     name: &UserName,
@@ -247,17 +266,8 @@ fn notices(
     }
     if user.is_none_or(|user| user.end().is_some()) {
         notices.extend(other_ways_in(gateway, name));
-    }
-    if user.is_none_or(|user| user.end().is_some()) {
         let others = state.records_of_peer(&identity).filter(|record| record.phase == Phase::Established);
-        let others: Vec<_> = others.filter(|record| state.certificates().of_sa(record).is_none()).collect();
-        let own = gateway.issuing_ca.as_ref().map(|ca| ca.id);
-        if own.is_some() && others.iter().any(|record| issuer_of(record) == own) {
-            notices.push(format!(
-                "{name} has a certificate of which the cluster has no record:  pontoon pki list --dir DIR; pontoon pki revoke NAME"
-            ));
-        }
-        let others = others.len() as u64;
+        let others = others.filter(|record| state.certificates().of_sa(record).is_none()).count() as u64;
         if others > 0 {
             let (tunnels, peer) = (counted(others, "tunnel"), shell_quoted(name.as_str()));
             notices.push(format!(
