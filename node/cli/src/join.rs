@@ -96,6 +96,7 @@ pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, UserError> {
     let is_interactive = context.global.output == Format::Table || std::io::stderr().is_terminal();
     let report = is_interactive && !context.global.quiet;
     let started = Instant::now();
+    let mut reported = String::new();
     let (mut advanced_at, mut reported_at, mut best) = (started, started, BestProgress::default());
     let mut client = context.client()?;
     let call = call::Join { address: with_port(args.address), token: args.token };
@@ -125,7 +126,11 @@ pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, UserError> {
             blocked_for += interval;
         }
         if report && reported_at.elapsed() >= REPORT_INTERVAL {
-            eprintln!("this node {}", progress_text(&progress));
+            let text = progress_text(&progress);
+            if text != reported {
+                eprintln!("this node {text}");
+            }
+            reported = text;
             reported_at = Instant::now();
         }
         let expired = match args.deadline {

@@ -118,6 +118,8 @@ pub(crate) struct Inner {
     pub(crate) published: Arc<Published>,
     pub(crate) links: Arc<dyn Links>,
     pub(crate) timing: Timing,
+    /// See `Cluster::set_stall_patience`.
+    stall_patience: parking_lot::Mutex<Duration>,
     timings: Arc<Timings>,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) progress: Progress,
@@ -340,6 +342,11 @@ impl Cluster {
     /// Returns whether this node's log is known to contain everything that the node acknowledged.
     pub fn integrity(&self) -> Integrity {
         self.inner.raft.continuity().integrity()
+    }
+
+    /// Sets the time by which a stalled commit must outlast the usual wait before it leads to a new era.
+    pub fn set_stall_patience(&self, patience: Duration) {
+        *self.inner.stall_patience.lock() = patience;
     }
 
     /// Sets the incarnation of this process, before its start is proposed. If a discontinuity follows that start,

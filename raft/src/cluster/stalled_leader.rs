@@ -5,7 +5,7 @@
 //!   entries wait or no majority confirms it, and this disk works ────> `recovery` may start a new era
 //! ```
 //!
-//! Each must last for `lag_max`. The probes usually end such a fault earlier, but a node sends none until its start is
+//! Each must last for `lag_max`, and the second also for `Cluster::set_stall_patience`. The probes usually end such a fault earlier, but a node sends none until its start is
 //! committed. Refusing a request is always safe in Raft.
 
 use std::sync::Weak;
@@ -74,7 +74,8 @@ pub async fn run(node: Weak<Inner>) {
         leaderless_checks = if status.leader.is_some() { 0 } else { leaderless_checks.saturating_add(1) };
         let has_pending = leaderless_checks < limit / 4 && status.last_log > status.committed;
         let waiting = (has_pending || is_unconfirmed).then_some(status.committed);
-        node.raft.set_commit_stalled(commits.check(waiting, writes) >= limit);
+        let patience = node.stall_patience.lock().div_duration_f32(timing.idle_check()) as u32;
+        node.raft.set_commit_stalled(commits.check(waiting, writes) >= limit + patience);
 
         let seen = Observation {
             append: node.raft.take_last_append(),

@@ -56,6 +56,7 @@ pub(crate) async fn start(
         published,
         links: options.links.clone(),
         timing: options.timing,
+        stall_patience: Default::default(),
         timings,
         snapshots,
         progress: Progress::default(),

@@ -53,7 +53,7 @@ impl Handle<call::Rotate> for Daemon {
             if started.elapsed() >= limit {
                 return Err(UserError::timed_out(rotation_progress(&state))
                     .why("it continues in the background, and needs every member")
-                    .hint("start the members that are down, or remove them:  pontoon members remove NODE")
+                    .hint("start or repair the members that are down or faulty, or remove them:  pontoon members remove NODE")
                     .hint("pontoon rotate   (to wait for completion)"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;

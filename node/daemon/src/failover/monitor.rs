@@ -15,14 +15,14 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, Guard};
 use ipsec::types::{Incarnation, Millis, Segment};
 use node_io::clock::{Clock, SystemClock};
-use raft::state::{Draining, NodeId, State};
+use raft::state::{Draining, Member, NodeId, State};
 use raft::transport::{LinkState, Peers};
 use raft::{Cluster, Probes};
 use tokio::sync::watch;
 
 use crate::cluster::settings::ClusterSettings;
 use crate::failover::detector::Detector;
-use crate::failover::judgement::{Judgement, Symptoms, Traffic};
+use crate::failover::judgement::{Judgement, PATIENCE_MS, Symptoms, Traffic};
 use crate::failover::lease_length::LeaseReport;
 use crate::failover::liveness::{Liveness, MemberStatus, PeerState};
 use crate::failover::pacing::Pacing;
@@ -140,7 +140,8 @@ impl PeerMonitor {
 
     /// Returns whether the leader should take over from `node` although it responds. If that would end the node's tunnels
     /// or their connections, the node has time to recover while it may still carry them, unless it is being drained.
-    pub fn must_replace(&self, state: &State, node: NodeId) -> bool {
+    /// `moved_at` is the log index by which a segment last changed its owner.
+    pub fn must_replace(&self, state: &State, node: NodeId, moved_at: u64) -> bool {
         let Some(fault) = self.judgement().faulty.get(&node).copied().filter(|fault| fault.is_due) else {
             return false;
         };
@@ -151,9 +152,28 @@ impl PeerMonitor {
             has_nat: owned().any(|segment| self.0.pinned.borrow().contains(&segment)),
             own_tunnels: has_own_addresses.then(|| state.sas().count(owned()).ike > 0),
             relays_for_others: is_holder || self.0.settings.get().is_some_and(ClusterSettings::is_external),
+            has_missed_move: self
+                .detector()
+                .liveness()
+                .nodes
+                .get(&node)
+                .is_some_and(|it| it.applied < moved_at),
         };
         let is_draining = state.members().get(node).is_some_and(|member| member.draining != Draining::No);
         is_draining || !traffic.stays_despite(fault)
+    }
+
+    /// Returns how long a stalled commit should be left alone. A new era restarts every node, which ends the connections with
+    /// NAT, and a stalled node cannot restart at its own address.
+    pub fn stall_patience(&self, state: &State, voters: &[BTreeSet<NodeId>]) -> Duration {
+        let has_own_tunnels = |member: &Member| {
+            let owned = state.segments().owned_by(member.id).map(|(segment, _)| segment);
+            state.members().has_own_addresses(member.id) && state.sas().count(owned).ike > 0
+        };
+        let is_patient = self.judgement().has_working_majority(voters)
+            || !self.0.pinned.borrow().is_empty()
+            || state.members().gateways().any(has_own_tunnels);
+        Duration::from_millis(if is_patient { PATIENCE_MS } else { 0 })
     }
 
     pub fn needs_no_relay(&self) -> bool {

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use ipsec::types::{Incarnation, Millis};
+use ipsec::types::{Incarnation, Millis, Segment};
 use node_io::clock::{Clock, SystemClock};
 use raft::state::{Assign, Command, NodeId, Owner, State, Takeover, Unfence, VotersAt};
 use raft::task::SpawnBoxed;
@@ -113,6 +113,23 @@ struct ReceivedGrant {
     free_at: Millis,
 }
 
+/// When this node last saw that a segment had a new owner.
+#[derive(Default)]
+struct LastMove {
+    /// The sum of all epochs, which every move raises.
+    epochs: u64,
+    index: u64,
+}
+
+impl LastMove {
+    fn update(&mut self, state: &State) {
+        let epochs = Segment::all().map(|segment| u64::from(state.segment(segment).epoch.0)).sum();
+        if epochs != self.epochs {
+            *self = LastMove { epochs, index: state.applied() };
+        }
+    }
+}
+
 impl Takeovers {
     /// Runs forever, but acts only while this node is the leader.
     pub async fn run(self) {
@@ -121,7 +138,7 @@ impl Takeovers {
         let mut tasks: JoinSet<NodeId> = JoinSet::new();
         let (mut resign_at, mut stalled) = (None, StalledMoves::default());
         let mut voters_since = VotersSince { voters_at: VotersAt::default(), since: SystemClock.now() };
-        let mut leads = false;
+        let (mut leads, mut last_move) = (false, LastMove::default());
         loop {
             let is_healthy = self.monitor.is_healthy();
             let interval = if is_healthy { IDLE_INTERVAL } else { POLL_INTERVAL };
@@ -141,7 +158,10 @@ impl Takeovers {
                     }
                 }
             }
-            voters_since.update(voters(&self.cluster).at, SystemClock.now());
+            let (state, voters) = (self.cluster.state(), voters(&self.cluster));
+            voters_since.update(voters.at, SystemClock.now());
+            last_move.update(&state);
+            self.cluster.set_stall_patience(self.monitor.stall_patience(&state, &voters.sets));
             let has_led = std::mem::replace(&mut leads, self.cluster.status().role == Role::Leader);
             if !leads {
                 stalled = StalledMoves::default();
@@ -158,14 +178,14 @@ impl Takeovers {
                 continue;
             }
             resign_at = None;
-            let state = self.cluster.state();
             let reason = if has_led { Reason::Silent } else { Reason::SilentAtElection };
             let silent = self.dead_owners(&state).into_iter().map(|node| (node, reason));
             let stalled = self.with_view(|view| {
                 stalled.poll(&state, view, SystemClock.now(), self.settings.longest_lease_ms())
             });
             let stalled = stalled.into_iter().map(|node| (node, Reason::Stalled));
-            let faulty = self.faulty_owners(&state).into_iter().map(|node| (node, Reason::Faulty));
+            let faulty =
+                self.faulty_owners(&state, last_move.index).into_iter().map(|node| (node, Reason::Faulty));
             for (node, reason) in silent.chain(stalled).chain(faulty) {
                 if !in_progress.insert(node) {
                     continue;
@@ -199,11 +219,11 @@ impl Takeovers {
     }
 
     /// Returns the nodes that respond, but must lose their segments.
-    fn faulty_owners(&self, state: &State) -> Vec<NodeId> {
+    fn faulty_owners(&self, state: &State, moved_at: u64) -> Vec<NodeId> {
         let faulty = self.monitor.judgement().faulty.keys().copied().collect::<Vec<_>>();
         faulty
             .into_iter()
-            .filter(|node| serves(state, *node) && self.monitor.must_replace(state, *node))
+            .filter(|node| serves(state, *node) && self.monitor.must_replace(state, *node, moved_at))
             .collect()
     }
 

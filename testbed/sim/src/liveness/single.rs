@@ -170,8 +170,9 @@ impl World {
         let affected = self.inject(case, victim);
         let drained = self.operate(case, victim, &mut service);
         let (since, is_own) = (self.now, case.steering == Steering::Own);
-        if is_own && case.fault == Fault::Disk && case.operation == Operation::None {
-            service.run(self, OWN_KEPT_MS);
+        if is_own && case.fault == Fault::Disk && matches!(case.operation, Operation::None | Operation::Boot)
+        {
+            service.run(self, OWN_KEPT_MS - (since - began));
             if self.owned_by(victim) < owned {
                 return Err(format!("the node has lost its tunnels {} ms after the stall", self.now - began));
             }

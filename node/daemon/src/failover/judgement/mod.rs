@@ -53,7 +53,7 @@ const TRANSFER_ROUNDS: u64 = 160;
 const PASSED_OVER_ROUNDS: u64 = 4_000;
 
 /// The time for which a node keeps tunnels that a takeover would interrupt. It outlasts a stall of 30 s.
-const PATIENCE_MS: u64 = 32_000;
+pub const PATIENCE_MS: u64 = 32_000;
 
 /// This node's conclusions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -154,6 +154,14 @@ struct Finding {
     level: u64,
     /// The round in which the level reached its limit, until it is back at zero.
     proven_at: Option<u64>,
+}
+
+impl Judgement {
+    /// Returns whether this node and the peers without a symptom are a majority. A commit then waits only for a catch-up.
+    pub fn has_working_majority(&self, voters: &[BTreeSet<NodeId>]) -> bool {
+        let working = |set: &BTreeSet<NodeId>| set.iter().filter(|it| !self.peers.contains_key(it)).count();
+        self.own == Symptoms::NONE && voters.iter().all(|set| working(set) > set.len() / 2)
+    }
 }
 
 impl Judge {

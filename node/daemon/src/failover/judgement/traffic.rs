@@ -1,6 +1,6 @@
 //! Decides whether a faulty node keeps its segments for now, because a takeover would interrupt tunnels that still work.
 
-use super::Fault;
+use super::{Fault, Symptoms};
 
 /// What depends on one node.
 #[derive(Clone, Copy, Debug, Default)]
@@ -11,6 +11,8 @@ pub struct Traffic {
     pub own_tunnels: Option<bool>,
     /// The packets of other nodes' tunnels pass through it.
     pub relays_for_others: bool,
+    /// It has not applied the last change of an owner.
+    pub has_missed_move: bool,
 }
 
 impl Traffic {
@@ -18,7 +20,8 @@ impl Traffic {
         let is_bound = self.own_tunnels.unwrap_or(self.has_nat);
         let is_direct = self.own_tunnels.is_some() && self.has_nat;
         let is_cut = fault.needs_relay && !is_direct && fault.symptoms.stop_the_relay(self.relays_for_others);
-        is_bound && !is_cut && fault.may_keep_tunnels
+        let misdirects = self.relays_for_others && self.has_missed_move && fault.symptoms.any(Symptoms::TCP);
+        is_bound && !is_cut && !misdirects && fault.may_keep_tunnels
     }
 }
 
@@ -26,8 +29,7 @@ impl Traffic {
 mod tests {
     use raft::state::NodeId;
 
-    use super::super::Symptoms as S;
-    use super::*;
+    use super::{Symptoms as S, *};
 
     #[test]
     fn only_bound_tunnels_that_still_work_delay_a_takeover() {
@@ -55,6 +57,23 @@ mod tests {
                 !traffic.stays_despite(Fault { may_keep_tunnels: false, ..faults[0] }),
                 "{what}, in the end"
             );
+        }
+    }
+
+    #[test]
+    fn holder_without_tcp_stays_only_until_another_segment_moves() {
+        let fault = Fault {
+            observer: NodeId(1),
+            symptoms: S::TCP_OUT,
+            is_due: true,
+            may_keep_tunnels: true,
+            needs_relay: false,
+        };
+        for (relays_for_others, has_missed_move, expected) in
+            [(true, false, true), (false, true, true), (true, true, false)]
+        {
+            let traffic = Traffic { has_nat: true, own_tunnels: None, relays_for_others, has_missed_move };
+            assert_eq!(traffic.stays_despite(fault), expected, "{traffic:?}");
         }
     }
 }
