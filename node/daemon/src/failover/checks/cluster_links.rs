@@ -78,8 +78,9 @@ impl ClusterLinks {
         // Other traffic keeps the rate up beside a faulty gateway, so this weak sign needs the loss of a witness too.
         let is_steady =
             is_on_most_links(losses, Symptoms::MORE_LOSS_IN) && self.onsets[0].is_fast_and_steady();
-        let may_start_in_queue =
-            self.rounds <= FIRST_ROUNDS && round_trips_ms.values().all(|ms| ms * 1_000 >= SLOW_QUEUE_US);
+        let mut seen_us =
+            round_trips_ms.values().map(|ms| ms * 1_000).chain(self.empty_queue_us.values().copied());
+        let may_start_in_queue = self.rounds <= FIRST_ROUNDS && seen_us.all(|us| us >= SLOW_QUEUE_US);
 
         let delays_us = self.measure_delays(losses, round_trips_ms);
         let delay_us = |node: NodeId| delays_us.get(&node).copied();
@@ -210,6 +211,14 @@ mod tests {
             let is_congested = |_: &u64| !run(&mut links, 1, &[(SOME, ms)], 0).is_empty();
             assert_eq!((0..100).filter(is_congested).count() as u64, expected, "{ms} ms");
         }
+    }
+
+    #[test]
+    fn distant_peer_is_no_queue_when_the_near_one_stops_responding() {
+        let mut links = ClusterLinks::new(Duration::from_millis(200));
+        run(&mut links, 2, &[(NONE, 1), (NONE, 30)], 0);
+        let (losses, round_trips) = ([(NodeId(0), MORE), (NodeId(1), NONE)], [(NodeId(1), 30)]);
+        assert!(links.round(&losses.into(), |_| false, &round_trips.into(), || None).is_empty());
     }
 
     #[test]
