@@ -26,11 +26,15 @@ impl GatewaySource {
         let age = |wanted: &Certificate| {
             history.iter().rposition(|it| it.files.values().any(|file| leaf(file).as_ref() == Some(wanted)))
         };
+        let now_s = crate::crl_cache::local_time_s();
         let was_replaced = |old: &Certificate, new: &Certificate| match age(old) {
+            // A valid certificate ends the outage that an expired one causes.
+            _ if new.valid.1 < now_s && now_s <= old.valid.1 => false,
             // The history lacks a certificate that was replaced long ago, or before the cluster was rebuilt.
             None => {
                 let may_be_dropped = dropped_before_s.is_some_and(|at| old.valid.0 < at);
-                old.valid.0 < new.valid.0 && (may_be_dropped || operator(old) == operator(new))
+                let is_predecessor = operator(old) == operator(new) && old.valid.1 <= new.valid.1;
+                old.valid.0 < new.valid.0 && (may_be_dropped || is_predecessor)
             }
             known => known > age(new),
         };
@@ -66,9 +70,11 @@ impl GatewaySource {
             let renewals = candidates.into_iter().filter(|(leaf, ..)| is_renewal(leaf));
             let attempts = renewals.map(|(_, chain, key, names)| {
                 let name = connections.iter().find(|it| names.contains(it)).unwrap_or(&connections[0]);
-                self.with_certificate(chain, key, Some(name))
+                self.substituted([chain, key], Some(name), true)
             });
-            let Some(renewed) = attempts.reduce(Result::or) else { continue };
+            // Without the history, a certificate that fits where the other does not is no predecessor.
+            let renewed = attempts.reduce(Result::or).filter(|it| it.is_ok() || age(applied).is_some());
+            let Some(renewed) = renewed else { continue };
             *self = renewed.map_err(|error| {
                 UserError::usage(format!(
                     "{chain_file} has been renewed, and the renewal does not fit; nothing was changed"
@@ -90,6 +96,23 @@ impl GatewaySource {
         chain: &Secret,
         key: &Secret,
         connection: Option<&str>,
+    ) -> Result<GatewaySource, UserError> {
+        let now_s = crate::crl_cache::local_time_s();
+        let is_valid = |it: &Certificate| (it.valid.0..=it.valid.1).contains(&now_s);
+        let credential = Credential::from_pem(chain.as_bytes(), key.as_bytes());
+        // The expired certificate of another connection must not keep this one from being renewed.
+        self.substituted(
+            [chain, key],
+            connection,
+            credential.is_ok_and(|it| it.chain_at(now_s).all(is_valid)),
+        )
+    }
+
+    fn substituted(
+        &self,
+        [chain, key]: [&Secret; 2],
+        connection: Option<&str>,
+        ignores_expiry: bool,
     ) -> Result<GatewaySource, UserError> {
         let leaf =
             leaf(chain).ok_or_else(|| UserError::usage("the file contains no readable PEM certificate"))?;
@@ -137,13 +160,7 @@ impl GatewaySource {
                 .extend([(chain_file.to_owned(), chain.clone()), (key_file.to_owned(), key.clone())]);
         }
         let (_, mut diagnostics) = renewed.complete(Path::new(""));
-        // The expired certificate of another connection must not keep this one from being renewed.
-        let now_s = crate::crl_cache::local_time_s();
-        let is_valid = |it: &Certificate| (it.valid.0..=it.valid.1).contains(&now_s);
-        let credential = Credential::from_pem(chain.as_bytes(), key.as_bytes());
-        if credential.is_ok_and(|it| it.chain_at(now_s).all(is_valid)) {
-            diagnostics.retain(|it| it.code != Code::Expired);
-        }
+        diagnostics.retain(|it| !ignores_expiry || it.code != Code::Expired);
         if diagnostics.iter().any(Diagnostic::is_error) {
             return Err(UserError { tries: Vec::new(), ..rejection_error(&diagnostics) });
         }
@@ -233,6 +250,22 @@ mod tests {
             apply(with(&[a], "gateway", &["gw.example.org"])).unwrap_err().what.contains("has been renewed")
         );
         assert!(apply(with(&[a], "other", &["other.example.org"])).unwrap().is_empty());
+    }
+
+    #[test]
+    fn expired_renewal_stays_only_in_place_of_another_expired_certificate() {
+        let until = |year| {
+            let own = Ca::root("corp").issue_with("gateway", &["gw.example.org"], Key::P256, |params| {
+                params.not_before = rcgen::date_time_ymd(2020, 1, 1);
+                params.not_after = rcgen::date_time_ymd(year, 1, 1);
+            });
+            let files = [own.certificate, own.key].map(|it| Secret::from(it.into_bytes()));
+            stored(&[["a", "gw.pem", "gw.key"]], "").substituted(files.each_ref(), None, true).unwrap()
+        };
+        for (old, is_kept) in [(until(2021), true), (until(2999), false)] {
+            let kept = old.clone().keep_renewed(&[until(2022), old], None).unwrap();
+            assert_eq!(!kept.is_empty(), is_kept);
+        }
     }
 
     #[test]
