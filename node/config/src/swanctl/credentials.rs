@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use crypto::Secret;
-use crypto::certificate::{Certificate, RawKey, RevocationList};
+use crypto::certificate::{Certificate, IssuerId, RawKey, RevocationList};
 use crypto::container::{Contents, put_leaf_first};
 use crypto::signature::{PrivateKeyError, SigningKey, VerifyingKey};
 use ipsec::policy::Identity;
@@ -315,6 +315,12 @@ impl CredentialDirs {
         {
             chain.push(next.clone());
         }
+        // A root is not sent, but replaces a cross-certificate of its CA once that has expired.
+        let ids = Vec::from_iter(chain.iter().skip(1).map(IssuerId::of));
+        let is_new_root =
+            |it: &Certificate| it.is_self_issued() && ids.contains(&IssuerId::of(it)) && !chain.contains(it);
+        let root = authorities.into_iter().find(is_new_root);
+        chain.extend(root.filter(|_| chain.len() < CHAIN_MAX));
         chain
     }
 
