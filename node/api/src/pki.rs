@@ -44,10 +44,13 @@ pub struct ClusterCertificates {
     /// As in `CertificateRecord`.
     pub issuer: Option<String>,
     pub certificates: Vec<CertificateRecord>,
-    /// The connected peers, and the gateway, if they have a certificate of this CA that has no record.
+    /// The connected peers that have a certificate of this CA, but no record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unrecorded: Vec<String>,
     /// The serial numbers that only a CRL revokes, while another certificate of the same name is valid.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoked_by_crl: Vec<String>,
+    /// The CAs whose directories have given the cluster all their records. Absent before cluster version 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compared: Option<Vec<String>>,
 }

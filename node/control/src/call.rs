@@ -234,6 +234,8 @@ calls! {
         /// Adds records, and takes over their revocations.
         RecordCertificates as "record" { certificates: Vec<api::CertificateRecord> } -> wire::RecordReply, Admin,
             audit(added = names(certificates, false), revoked = names(certificates, true));
+        /// States that the cluster has all records of the directory of the CA with the ID `issuer`.
+        MarkCompared as "compared" { issuer: String } -> wire::RecordReply, Admin, audit(issuer);
         /// Waits briefly until the other nodes have this node's records, and returns those that do not.
         ConfirmRecords as "confirm" -> wire::ConfirmReply, Viewer;
     }

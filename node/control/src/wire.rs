@@ -162,7 +162,7 @@ pub enum IssueReply {
     Issued { record: node_api::CertificateRecord, pem: HexSecret },
 }
 
-/// The reply to `call::RecordCertificates`.
+/// The reply to `call::RecordCertificates` and `call::MarkCompared`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordReply {

@@ -108,7 +108,8 @@ health_codes! {
     RevocationsEnding, "revocations-ending", Warning, "have the CA publish a new CRL before the current one expires";
     RevocationsPostdated, "revocations-postdated", Warning, "correct the clock of the CA or of the nodes, and have the CA publish a new CRL";
     CertificatesUnenforced, "certificates-unenforced", Warning, "replace the reported certificates or CRLs, then run `pontoon config apply` to refuse such peers";
-    CertificatesUnrecorded, "certificates-unrecorded", Warning, "run `pontoon pki list --dir DIR` with the CA's directory, and then `pontoon pki revoke NAME` for each user who should have no access; replace a certificate from the CA's own tools with `pontoon pki issue`";
+    CertificatesUnrecorded, "certificates-unrecorded", Warning, "run `pontoon pki list --dir DIR` with the CA's directory, and then `pontoon pki revoke NAME` for each user who should have no access, with --serial if only that certificate is meant; replace a certificate from the CA's own tools with `pontoon pki issue`";
+    CertificatesUncompared, "certificates-uncompared", Info, "run `pontoon pki list --dir DIR` with the CA's directory, after `pontoon upgrade` if that is due";
     RevocationsUnchecked, "revocations-unchecked", Warning, "name a reachable source in `crl` or `ocsp.url` of the authority; to reject such certificates, set `remote.revocation` to ifuri";
     CertificateExpiring, "certificate-expiring", Warning, "renew the gateway certificate and run `pontoon config apply`; tunnels stay up";
     ForwardingLossy, "forwarding-lossy", Warning, "repair the inside network between the two nodes";

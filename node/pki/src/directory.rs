@@ -173,6 +173,12 @@ pub fn records(path: &Path) -> Result<Vec<IssuedCertificate>, UserError> {
     Ok(entries(path)?.into_iter().map(|(record, _)| record).collect())
 }
 
+/// Returns whether `path` is where its CA has issued, unlike an export of the key: it has a record of its own, or is new.
+pub fn is_original(path: &Path) -> bool {
+    let is_own = |all: Vec<(_, bool)>| all.is_empty() || all.iter().any(|(_, is_copied)| !is_copied);
+    files::exists(&path.join(RECORDS)) && entries(path).is_ok_and(is_own)
+}
+
 /// Returns each record, and whether a cluster has supplied it.
 fn entries(path: &Path) -> Result<Vec<(IssuedCertificate, bool)>, UserError> {
     let path = path.join(RECORDS);

@@ -3,7 +3,7 @@
 pub struct Record {
     #[prost(message, optional, tag = "30")]
     pub stale: ::core::option::Option<Stale>,
-    #[prost(oneof = "record::Kind", tags = "1, 2, 3, 210, 4, 5, 6, 7, 8, 9, 10, 20, 40, 170, 140, 220, 222, 45, 31, 32")]
+    #[prost(oneof = "record::Kind", tags = "1, 2, 3, 210, 4, 5, 6, 7, 8, 9, 10, 20, 40, 41, 170, 140, 220, 222, 45, 31, 32")]
     pub kind: ::core::option::Option<record::Kind>,
 }
 /// Nested message and enum types in `Record`.
@@ -36,6 +36,8 @@ pub mod record {
         Tombstone(super::Tombstone),
         #[prost(message, tag = "40")]
         Certificate(super::super::command::IssuedCertificate),
+        #[prost(bytes, tag = "41")]
+        ComparedCa(::prost::alloc::vec::Vec<u8>),
         #[prost(message, tag = "170")]
         Routes(super::super::command::Routes),
         #[prost(message, tag = "140")]

@@ -13,7 +13,7 @@ use ipsec::types::Millis;
 use super::State;
 use super::codec::DecodeError;
 use super::expiry::Expiry;
-use super::limits::{CERTIFICATE_LEN_MAX, CERTIFICATES_MAX, CERTIFICATES_PER_COMMAND_MAX};
+use super::limits::{CERTIFICATE_LEN_MAX, CERTIFICATES_MAX, CERTIFICATES_PER_COMMAND_MAX, COMPARED_CAS_MAX};
 use super::members::ensure;
 use super::outcome::{Effect, Refusal, Touched};
 use crate::proto::command as pb;
@@ -125,6 +125,22 @@ impl Certificates {
 }
 
 impl State {
+    /// Returns the CAs whose directories have given the cluster all their records. For any other, it may lack some.
+    pub fn compared_cas(&self) -> &[[u8; 32]] {
+        &self.compared_cas
+    }
+
+    pub(super) fn mark_compared(&mut self, ca: [u8; 32]) -> (Effect, Vec<Touched>) {
+        if self.compared_cas.contains(&ca) {
+            return (Effect::Unchanged, Vec::new());
+        }
+        if self.compared_cas.len() == COMPARED_CAS_MAX {
+            self.compared_cas.remove(0);
+        }
+        self.compared_cas.push(ca);
+        (Effect::Done, vec![Touched::Certificates])
+    }
+
     /// A new record ties the tunnels of its certificate to a user, who may be disabled.
     pub(super) fn record_certificates(
         &mut self,

@@ -171,6 +171,7 @@ impl From<&Command> for pb::Kind {
                 by: it.by.clone(),
             }),
             Command::ConfigurePart(it) => pb::Kind::ConfigurePart(it.into()),
+            Command::MarkCompared(ca) => pb::Kind::MarkCompared(ca.to_vec()),
             Command::RecordCertificates(it) => pb::Kind::RecordCertificates(it.into()),
             Command::LearnRoutes(it) => pb::Kind::LearnRoutes(it.into()),
             Command::ForgetRoutes(it) => pb::Kind::ForgetRoutes(it.clone()),
@@ -292,6 +293,9 @@ impl TryFrom<pb::Kind> for Command {
                 by: it.by,
             }),
             pb::Kind::ConfigurePart(it) => Command::ConfigurePart(it.into()),
+            pb::Kind::MarkCompared(ca) => {
+                Command::MarkCompared(ca.try_into().map_err(|_| DecodeError::Malformed("a CA's ID"))?)
+            }
             pb::Kind::RecordCertificates(it) => Command::RecordCertificates(it.try_into()?),
             pb::Kind::LearnRoutes(it) => Command::LearnRoutes(it.try_into()?),
             pb::Kind::ForgetRoutes(it) => Command::ForgetRoutes(it),

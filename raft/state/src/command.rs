@@ -78,6 +78,8 @@ pub enum Command {
     /// A part of a large `Configure`; see [`Configure::commands`].
     ConfigurePart(Part),
     RecordCertificates(RecordCertificates),
+    /// States that the cluster has all records of the directory of the CA with this ID. Idempotent.
+    MarkCompared([u8; 32]),
     LearnRoutes(LearnRoutes),
     /// Removes the withdrawn prefixes of the named connection.
     ForgetRoutes(String),
@@ -128,6 +130,7 @@ impl Command {
             #[cfg(feature = "next-version")]
             Command::SweepTokens(_) => super::LATEST_VERSION + 1,
             Command::RecordCertificates(_) => 2,
+            Command::MarkCompared(_) => 6,
             Command::LearnRoutes(_) | Command::ForgetRoutes(_) => 3,
             Command::CreateApiToken(_) | Command::RevokeApiToken(_) | Command::Audit(_) => 3,
             Command::Redirect(_) | Command::EndRedirects => 3,
@@ -173,6 +176,7 @@ impl Command {
             Command::Configure(_) => "configure",
             Command::ConfigurePart(_) => "configure-part",
             Command::RecordCertificates(_) => "record-certificates",
+            Command::MarkCompared(_) => "mark-compared",
             Command::LearnRoutes(_) => "learn-routes",
             Command::ForgetRoutes(_) => "forget-routes",
             Command::RotateCookieSecret(_) => "rotate-cookie-secret",

@@ -123,6 +123,8 @@ pub struct State {
     users: Users,
     configurations: Configurations,
     certificates: Certificates,
+    /// See `State::compared_cas`. A restored or recovered cluster starts without any, because it may lack records.
+    compared_cas: Vec<[u8; 32]>,
     learned: LearnedRoutes,
     redirects: Redirects,
     api_tokens: api_tokens::ApiTokens,
@@ -282,6 +284,7 @@ impl State {
                 let revision = self.configurations.add_part(part)?;
                 Ok((revision.map_or(Effect::Done, Effect::Configured), vec![Touched::Configuration]))
             }
+            Command::MarkCompared(ca) => Ok(self.mark_compared(*ca)),
             Command::RecordCertificates(record) => self.record_certificates(record),
             Command::LearnRoutes(learn) => self.learn_routes(learn),
             Command::ForgetRoutes(connection) => {

@@ -15,6 +15,9 @@ pub const TOKENS_MAX: usize = 1024;
 /// Length of the cluster CA's certificate or key, in bytes.
 pub const CA_LEN_MAX: usize = 4096;
 
+/// CAs whose directories are remembered as compared. The oldest gives way.
+pub const COMPARED_CAS_MAX: usize = 64;
+
 /// Records of issued certificates, those in one command, and the length of one in bytes.
 pub const CERTIFICATES_MAX: usize = 100_000;
 pub const CERTIFICATES_PER_COMMAND_MAX: usize = 256;

@@ -140,7 +140,14 @@ impl State {
         let segments = self.segments.assigned().map(|it| pb::Kind::Segment(it.into()));
         let redirects = self.redirects.records().map(pb::Kind::Redirect);
         let api_tokens = self.api_tokens().iter().cloned().map(pb::Kind::ApiToken);
-        cluster.chain(members).chain(segments).chain(redirects).chain(api_tokens).map(encode_record)
+        let cas = self.compared_cas.iter().map(|ca| pb::Kind::ComparedCa(ca.to_vec()));
+        cluster
+            .chain(members)
+            .chain(segments)
+            .chain(redirects)
+            .chain(api_tokens)
+            .chain(cas)
+            .map(encode_record)
     }
 
     pub(super) fn after_configurations(&self) -> impl Iterator<Item = Vec<u8>> {
@@ -272,6 +279,9 @@ impl SnapshotDecoder {
                 Ok(Some(_)) | Err(_) => Err("parts that are not those of an unfinished upload"),
             },
             pb::Kind::Certificate(it) => state.certificates.restore(it),
+            pb::Kind::ComparedCa(it) => {
+                it.try_into().map(|ca| _ = state.mark_compared(ca)).map_err(|_| "an invalid ID of a CA")
+            }
             pb::Kind::ApiToken(it) => state.api_tokens.insert(it).map_err(|_| "an invalid API token"),
             pb::Kind::Audit(it) => state.audit.record(it).map_err(|_| "an invalid audit record"),
             pb::Kind::Redirect(it) => state.redirects.restore(it),

@@ -4,6 +4,7 @@
 //!   the directory has the records ── a revision names its key ──> the cluster has them, also if the key leaves it again
 //! ```
 //!
+//! The cluster notes that it has been compared with the directory, and health asks for that until then.
 //! A directory that was handed over is used only while its cluster answers, and records there whatever it issues or revokes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +13,6 @@ use std::path::{Path, PathBuf};
 
 use ipsec::policy::Gateway;
 use node_api::error::UserError;
-use node_api::text::abridged;
 use node_api::{CertificateKind, ClusterCertificates};
 use node_config::{GatewaySource, node_toml};
 use node_control::{call, is_unknown_request};
@@ -27,8 +27,6 @@ use crate::Context;
 
 /// The records in one call, well within the limits of a request.
 const RECORDS_PER_CALL: usize = 10_000;
-/// The most users that the warning of a late handover names.
-pub(super) const NAMES_LISTED_MAX: usize = 100;
 
 /// The directories of the CAs that a configuration names.
 pub struct CaDirs {
@@ -83,9 +81,13 @@ pub fn around_apply<T>(
     let _lock: Option<File> =
         (has_records || Directory::has_ca(dir)).then(|| directory::lock(dir)).transpose()?;
     let records = directory::records(dir)?;
-    Missed::find(&records, &known)?.warn(dir, context);
+    let missed = Missed::find(&records, &known)?;
+    missed.warn(dir, context);
     // This revision may drop the CRL, so no revocation is held back.
     let has_sent = to_cluster(&records, &known, context)?;
+    if missed.is_empty() && directory::is_original(dir) {
+        mark_compared(&issuer, &known, context);
+    }
     // The mark goes first, because the revision may be committed although this command is interrupted or fails.
     let was_marked = files::exists(&dir.join(IN_CLUSTER));
     mark(dir, context);
@@ -104,9 +106,8 @@ pub fn around_apply<T>(
     result
 }
 
-/// Gives the cluster the records of the usual directories before a user loses access. An earlier release may have left
-/// certificates there.
-pub fn before_user_removal(context: &Context) {
+/// Exchanges the records with the usual directories, in which an earlier release may have left some.
+pub fn exchange_with_defaults(context: &Context) {
     let of_setup = Path::new(node_toml::DEFAULT_PATH).with_file_name(DEFAULT_DIR);
     let dirs = [Path::new(DEFAULT_DIR), &of_setup].into_iter().filter_map(|dir| dir.canonicalize().ok());
     for dir in BTreeSet::from_iter(dirs).iter().filter(|dir| Directory::has_ca(dir)) {
@@ -130,7 +131,7 @@ fn exchange_if_shared(dir: &Path, context: &Context) -> Result<(), UserError> {
     warn_of_earlier_cluster(dir, &known, context);
     if Directory::issuer(dir).is_some_and(|id| has_ca(&known, &hex::encode(id.0))) {
         let mut directory = Directory::open(dir)?;
-        exchange(&mut directory, &known, context)?.warn(dir, context);
+        exchange(&mut directory, &known, false, context)?.warn(dir, context);
     }
     Ok(())
 }
@@ -147,16 +148,20 @@ fn warn_of_earlier_cluster(dir: &Path, known: &ClusterCertificates, context: &Co
 }
 
 /// Gives `directory` and the cluster that has or had its key each other's records, except those that it returns. `known` is the
-/// cluster's whole list.
+/// cluster's whole list. With `is_named`, the administrator says that this is the CA's directory.
 pub(super) fn exchange(
     directory: &mut Directory,
     known: &ClusterCertificates,
+    is_named: bool,
     context: &Context,
 ) -> Result<Missed, UserError> {
     let missed = Missed::find(&directory.records, known)?;
     let sent = Vec::from_iter(directory.records.iter().filter(|it| !missed.holds_back(it)).cloned());
     to_cluster(&sent, known, context)?;
     let issuer = hex::encode(directory.authority.id().0);
+    if missed.is_empty() && (is_named || directory::is_original(&directory.path)) {
+        mark_compared(&issuer, known, context);
+    }
     let own: BTreeSet<_> = directory.records.iter().map(|it| (&it.serial, it.revoked_at.is_some())).collect();
     let listed = known.certificates.iter().filter(|it| it.issuer == issuer);
     let mut new: Vec<_> =
@@ -170,6 +175,17 @@ pub(super) fn exchange(
         warn_unless_copied(directory.record(&new, now_s()), context);
     }
     Ok(missed)
+}
+
+fn mark_compared(issuer: &str, known: &ClusterCertificates, context: &Context) {
+    if known.compared.as_ref().is_some_and(|all| all.iter().all(|it| it != issuer))
+        && let Err(error) = context.slow_call(call::MarkCompared { issuer: issuer.to_owned() }, TIMEOUT)
+    {
+        context.out.warn(&format!(
+            "warning: the cluster has not noted the comparison of the records: {}",
+            error.what
+        ));
+    }
 }
 
 /// The directory's copy outlasts a lost cluster, but a full disk must not block a revocation.
@@ -201,7 +217,8 @@ fn to_cluster(
         context.out.warn(&format!(
             "warning: the cluster had no record of the certificates of {}; if you have removed or revoked \
              one of these users, run `pontoon pki revoke NAME`",
-            abridged(&names, NAMES_LISTED_MAX, ", ")
+            // The records are complete from now on, so nothing else will name them.
+            names.join(", ")
         ));
     }
     Ok(!missing.is_empty())

@@ -12,9 +12,11 @@ use node_api::text::abridged;
 use node_pki::record;
 use raft_state::IssuedCertificate;
 
-use super::handover::NAMES_LISTED_MAX;
 use super::now_s;
 use crate::Context;
+
+/// The most users that the warning names.
+const NAMES_LISTED_MAX: usize = 100;
 
 #[derive(Debug, Default)]
 pub struct Missed {
@@ -52,6 +54,10 @@ impl Missed {
         let in_crl = in_crl.filter(|it| missed.names.contains(&it.name.to_ascii_lowercase()));
         missed.held_back.extend(in_crl.map(|it| (it.serial.clone(), it.clone())));
         Ok(missed)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.held_back.is_empty()
     }
 
     pub fn holds_back(&self, record: &IssuedCertificate) -> bool {

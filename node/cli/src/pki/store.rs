@@ -94,7 +94,7 @@ impl Store {
         let directory =
             (dir.is_some() || Directory::has_ca(path)).then(|| Directory::open(path)).transpose()?;
         let exchange = |directory: &mut Directory, known: &ClusterCertificates| {
-            let mut missed: Missed = handover::exchange(directory, known, context)?;
+            let mut missed: Missed = handover::exchange(directory, known, dir.is_some(), context)?;
             name.filter(|_| purpose == Purpose::Revoke).inspect(|name| missed.on_decision(name));
             missed.warn(&directory.path, context);
             Ok::<Vec<_>, UserError>(missed.held_back().filter(|it| is_wanted(it)).cloned().collect())
@@ -147,7 +147,7 @@ impl Store {
                 format!("no entry of the cluster's [authorities] has a key, and ./{DEFAULT_DIR} has none");
             return Err(with_hint(UserError::not_found("found no CA that can issue or revoke").why(why)));
         }
-        warn_of_missing_records(&listed, context);
+        warn_of_missing_records(&listed, purpose, context);
         let records = listed.certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();
         let records = Vec::from_iter(records.map_err(UserError::failed)?.into_iter().filter(is_wanted));
         let backing = Backing::Cluster { authority: listed.authority, dir: same_dir };
@@ -295,7 +295,13 @@ fn may_be_node(context: &Context) -> bool {
     context.global.socket != Path::new(CONTROL_SOCKET) || Path::new(DEFAULT_PATH).exists()
 }
 
-fn warn_of_missing_records(listed: &ClusterCertificates, context: &Context) {
+fn warn_of_missing_records(listed: &ClusterCertificates, purpose: Purpose, context: &Context) {
+    let is_uncompared = |issuer| listed.compared.iter().flatten().all(|it| it != issuer);
+    if purpose == Purpose::Revoke && listed.issuer.as_ref().is_some_and(is_uncompared) {
+        context
+            .out
+            .warn("note: the cluster may lack records of its CA's directory; add --dir DIR to compare them");
+    }
     if listed.authority.is_none() {
         context.out.warn("warning: the cluster no longer issues, and may have no record of newer certificates; add --dir DIR for the CA's directory");
     }

@@ -92,7 +92,7 @@ pub struct UpdateArgs {
 
 pub fn execute(command: UserCommand, context: &Context) -> Result<Exit, UserError> {
     if matches!(command, UserCommand::Disable(_) | UserCommand::Remove(_)) {
-        crate::pki::handover::before_user_removal(context);
+        crate::pki::handover::exchange_with_defaults(context);
     }
     let changed = match command {
         UserCommand::Add(change) => {

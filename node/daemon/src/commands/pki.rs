@@ -31,18 +31,19 @@ impl Handle<call::ListCertificates> for Daemon {
         let ca = gateway.issuing_ca.as_deref();
         let (all, policy) = (state.clone(), gateway.clone());
         let find = move || {
-            let unrecorded =
-                Unrecorded::find(&all, &policy, all.records().map(|it| &**it)).map(|it| it.holders());
+            let unrecorded = policy.issuing_ca.as_ref().map(|ca| Unrecorded::find(&all, ca.id).holders());
             let serials = half_revoked(&all, &policy.revocations).into_values().flatten();
             (unrecorded.unwrap_or_default(), serials.map(hex::encode).collect())
         };
         let (unrecorded, revoked_by_crl) = blocking(find).await?;
+        let can_mark = state.check_supported(&Command::MarkCompared([0; 32])).is_ok();
         let listed = ClusterCertificates {
             authority: ca.map(|ca| ca.authority.clone()),
             issuer: ca.map(|ca| ca.id).map(|IssuerId(id)| hex::encode(id)),
             certificates: records.into_iter().map(record::to_json).collect(),
             unrecorded,
             revoked_by_crl,
+            compared: can_mark.then(|| state.compared_cas().iter().map(hex::encode).collect()),
         };
         Ok(ListReply { listed })
     }
@@ -62,6 +63,15 @@ impl Handle<call::RecordCertificates> for Daemon {
         let records = certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();
         let records = records.map_err(UserError::usage)?;
         self.record_certificates(&records).await?;
+        Ok(RecordReply::Recorded)
+    }
+}
+
+impl Handle<call::MarkCompared> for Daemon {
+    async fn handle(&self, call::MarkCompared { issuer }: call::MarkCompared) -> ControlResult<RecordReply> {
+        let id = hex::decode(issuer).ok().and_then(|bytes| bytes.try_into().ok());
+        let id = id.ok_or_else(|| UserError::usage("`issuer` must have 64 hexadecimal digits"))?;
+        self.member()?.propose(Command::MarkCompared(id)).await.map_err(proposal_error)?;
         Ok(RecordReply::Recorded)
     }
 }

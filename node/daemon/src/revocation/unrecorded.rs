@@ -1,10 +1,12 @@
-//! Finds what a CA's directory has done without the cluster: certificates that have no record, so that no command can
-//! revoke them, and revocations that have missed a certificate of the cluster.
+//! Reports what a CA's directory may have done without the cluster.
+//!
+//! Until the two have been compared, that is unknown (`certificates-uncompared`). Two cases show by themselves: a peer presents a
+//! certificate that has no record, and a CRL revokes one of two certificates of a name (`certificates-unrecorded`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crypto::certificate::{Certificate, IssuerId, Revocations};
+use crypto::certificate::{IssuerId, Revocations};
 use ipsec::policy::Gateway;
 use ipsec::record::IkeRecord;
 use node_api::text::abridged;
@@ -19,11 +21,13 @@ use tokio::sync::broadcast::error::RecvError;
 /// The most peers that the health code names.
 const PEERS_NAMED_MAX: usize = 10;
 
+pub const UNCOMPARED: &str = "the cluster may lack certificates and revocations that its CA's directory has";
+
 /// The most certificates without a record that are remembered.
 const CERTIFICATES_MAX: usize = 1_000;
 
-/// The certificates from the cluster's CA that are known to exist, and have no record: the gateway's, and those that peers have
-/// presented. A peer that disconnects can come back, so its certificate stays.
+/// The certificates from the cluster's CA that peers have presented, and that have no record. A peer that disconnects can come
+/// back, so its certificate stays.
 pub struct Unrecorded {
     issuer: IssuerId,
     /// The holder of each serial number.
@@ -31,21 +35,11 @@ pub struct Unrecorded {
 }
 
 impl Unrecorded {
-    /// Visits the tunnels in `records`. Returns `None` if the cluster does not issue.
-    pub fn find<'a>(
-        state: &State,
-        gateway: &Gateway,
-        records: impl Iterator<Item = &'a IkeRecord>,
-    ) -> Option<Unrecorded> {
-        let ca = gateway.issuing_ca.as_ref()?;
-        let signer = Certificate::from_pem(ca.certificates.as_bytes()).ok()?.into_iter().next()?;
-        let own = gateway.connections.iter().filter_map(|it| it.credential()).map(|it| it.certificate());
-        let own =
-            own.filter(|it| it.names_issuer(&signer)).map(|it| (it.serial.clone(), "the gateway".to_owned()));
-        let mut found = Unrecorded { issuer: ca.id, holders: own.collect() };
-        found.on_records(state);
-        records.for_each(|record| _ = found.on_tunnel(state, record));
-        Some(found)
+    /// Visits all tunnels.
+    pub fn find(state: &State, issuer: IssuerId) -> Unrecorded {
+        let mut found = Unrecorded { issuer, holders: BTreeMap::new() };
+        state.records().for_each(|record| _ = found.on_tunnel(state, record));
+        found
     }
 
     /// Returns the holders in alphabetical order.
@@ -54,13 +48,32 @@ impl Unrecorded {
         distinct.into_iter().cloned().collect()
     }
 
-    /// Returns whether that has changed the holders, as do the next two.
-    fn on_applied(&mut self, state: &State, touched: &Touched) -> bool {
-        match touched {
-            Touched::Ike(spi) => state.record(*spi).is_some_and(|record| self.on_tunnel(state, record)),
-            Touched::Certificates => self.on_records(state),
-            _ => false,
+    /// Returns `earlier` without what has been recorded since, and with the present tunnels if `needs_tunnels`.
+    fn update(
+        earlier: Option<Unrecorded>,
+        state: &State,
+        issuer: IssuerId,
+        needs_tunnels: bool,
+    ) -> Unrecorded {
+        let Some(mut own) = earlier.filter(|it| it.issuer == issuer) else {
+            return Unrecorded::find(state, issuer);
+        };
+        state.certificates().iter().for_each(|it| _ = own.holders.remove(&it.serial));
+        if needs_tunnels {
+            own.holders.extend(
+                Unrecorded::find(state, issuer)
+                    .holders
+                    .into_iter()
+                    .take(CERTIFICATES_MAX - own.holders.len()),
+            );
         }
+        own
+    }
+
+    /// Returns whether that has changed the holders.
+    fn on_applied(&mut self, state: &State, touched: &Touched) -> bool {
+        let Touched::Ike(spi) = touched else { return false };
+        state.record(*spi).is_some_and(|record| self.on_tunnel(state, record))
     }
 
     fn on_tunnel(&mut self, state: &State, record: &IkeRecord) -> bool {
@@ -70,11 +83,14 @@ impl Unrecorded {
             && state.certificates().of_sa(record).is_none()
             && self.holders.insert(link.serial.clone(), record.peer_id.to_string()).is_none()
     }
+}
 
-    fn on_records(&mut self, state: &State) -> bool {
-        !self.holders.is_empty()
-            && state.certificates().iter().filter_map(|it| self.holders.remove(&it.serial)).count() > 0
-    }
+/// Returns whether the cluster has the key or valid records of a CA whose directory has never been compared with it.
+pub fn is_uncompared(state: &State, gateway: &Gateway) -> bool {
+    let now_s = u64::try_from(local_time_s()).unwrap_or(0);
+    let valid = state.certificates().iter().filter(|it| it.revoked_at.is_none() && it.expires_at >= now_s);
+    let mut cas = gateway.issuing_ca.iter().map(|ca| ca.id.0).chain(valid.map(|it| it.issuer));
+    cas.any(|ca| !state.compared_cas().contains(&ca))
 }
 
 /// Returns the names that have a valid certificate, with the serial numbers of their others that only a CRL revokes.
@@ -107,39 +123,40 @@ fn report(observe: &Observe, unrecorded: &[String], half_revoked: &[String]) {
     observe.check(HealthCode::CertificatesUnrecorded, !texts.is_empty(), || texts.join("; "));
 }
 
-/// Keeps `certificates-unrecorded` current. Runs until the process exits.
+/// Keeps both health codes current. Runs until the process exits.
 pub(super) async fn watch(cluster: Cluster, gateway: CurrentGateway, observe: Observe) {
-    let mut enforced = gateway.enforced();
+    let (mut enforced, mut applied) = (gateway.enforced(), cluster.applied());
+    let mut ticker = crate::runtime::aligned_ticker(super::TICK);
+    let (mut unrecorded, mut half_revoked_names) = (None::<Unrecorded>, Vec::new());
+    // The work is done at most once in a tick, and not again for each login.
+    let (mut needs_tunnels, mut needs_records, mut needs_report) = (true, true, true);
     loop {
-        let (mut applied, state, policy) = (cluster.applied(), cluster.state(), Arc::clone(&gateway.load()));
-        let find = move || {
-            let unrecorded = Unrecorded::find(&state, &policy, state.records().map(|it| &**it));
-            (unrecorded, Vec::from_iter(half_revoked(&state, &policy.revocations).into_keys()))
-        };
-        let (mut unrecorded, half_revoked) = run_blocking(find).await.unwrap_or_default();
-        // The text lists the peers, so it is not built again for each login.
-        let (mut ticker, mut has_changed) = (crate::runtime::aligned_ticker(super::TICK), true);
-        let has_watch = unrecorded.is_some() || !half_revoked.is_empty();
-        loop {
-            tokio::select! {
-                Ok(()) = enforced.changed() => break,
-                _ = ticker.tick(), if has_changed => {
-                    report(&observe, &unrecorded.as_ref().map(Unrecorded::holders).unwrap_or_default(), &half_revoked);
-                    has_changed = false;
+        tokio::select! {
+            Ok(()) = enforced.changed() => (needs_tunnels, needs_records) = (true, true),
+            notification = applied.recv() => match notification {
+                Ok(Applied::Command { touched, .. }) => {
+                    needs_records |= touched.contains(&Touched::Certificates);
+                    let Some(unrecorded) = &mut unrecorded else { continue };
+                    let state = cluster.state();
+                    needs_report |= touched.iter().filter(|it| unrecorded.on_applied(&state, it)).count() > 0;
                 }
-                notification = applied.recv(), if has_watch => match notification {
-                    Ok(Applied::Command { touched, .. }) => {
-                        if !half_revoked.is_empty() && touched.contains(&Touched::Certificates) {
-                            break;
-                        }
-                        let Some(unrecorded) = &mut unrecorded else { continue };
-                        let state = cluster.state();
-                        touched.iter().for_each(|it| has_changed |= unrecorded.on_applied(&state, it));
-                    }
-                    Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => break,
-                    Err(RecvError::Closed) => std::future::pending::<()>().await,
-                },
-                else => std::future::pending::<()>().await,
+                Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => (needs_tunnels, needs_records) = (true, true),
+                Err(RecvError::Closed) => std::future::pending().await,
+            },
+            _ = ticker.tick(), if needs_records || needs_report => {
+                if needs_records {
+                    let (state, policy, earlier) = (cluster.state(), Arc::clone(&gateway.load()), unrecorded.take());
+                    let find = move || {
+                        let unrecorded = policy.issuing_ca.as_ref().map(|ca| Unrecorded::update(earlier, &state, ca.id, needs_tunnels));
+                        let names = Vec::from_iter(half_revoked(&state, &policy.revocations).into_keys());
+                        (unrecorded, names, is_uncompared(&state, &policy))
+                    };
+                    let is_uncompared;
+                    (unrecorded, half_revoked_names, is_uncompared) = run_blocking(find).await.unwrap_or_default();
+                    observe.check(HealthCode::CertificatesUncompared, is_uncompared, || UNCOMPARED.to_owned());
+                }
+                report(&observe, &unrecorded.as_ref().map(Unrecorded::holders).unwrap_or_default(), &half_revoked_names);
+                (needs_tunnels, needs_records, needs_report) = (false, false, false);
             }
         }
     }

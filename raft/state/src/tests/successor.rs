@@ -53,3 +53,21 @@ fn revocations_need_version_2_and_survive_snapshot_and_recovery() {
     let recovered = upgraded.successor(&new_cluster(b, "b"), world.index + 3, 6).unwrap();
     assert!(through_snapshot(&recovered).certificates().iter().eq([&certificate]));
 }
+
+#[test]
+fn comparison_needs_version_6_and_survives_a_snapshot_but_no_recovery() {
+    let command = Command::MarkCompared([7; 32]);
+    assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
+    let (mut world, b) = World::with_b();
+    assert_eq!(world.apply_err(command.clone()), Refusal::VersionTooLow { needs: 6, current: 1 });
+
+    let mut state = world.state.clone();
+    state.cluster.as_mut().unwrap().version = 6;
+    let before = state.digest();
+    assert_eq!(state.apply(world.index + 1, &command).result, Ok(Effect::Done));
+    assert_eq!(state.apply(world.index + 2, &command).result, Ok(Effect::Unchanged));
+    assert_ne!(state.digest(), before);
+    state.cluster.as_mut().unwrap().version = 1;
+    assert_eq!(through_snapshot(&state).compared_cas(), [[7; 32]]);
+    assert!(state.successor(&new_cluster(b, "b"), world.index + 3, 6).unwrap().compared_cas().is_empty());
+}

@@ -100,6 +100,12 @@ fn life_cycle(env: &TestEnv) -> Result {
     node.wait_ready()?;
     ensure!(node.json(&["pki", "list"])? == listed, "the restored list differs from {listed}");
     expect_login_refused(&client, node, REFUSED).context("after the restore")?;
+    // The backup may be older than the directory, and an export does not replace that.
+    node.wait_health("certificates-uncompared", Some("may lack"), TIMEOUT)?;
+    let removal = "pontoon config export copy; mv copy/files pki; pontoon user add eve --generate; pontoon user remove eve";
+    expect_script(&cluster, first, removal, 0, &["may lack certificates"])?;
+    expect_script(&cluster, first, "pontoon pki list --dir pki", 0, &[])?;
+    node.wait_health("certificates-uncompared", None, TIMEOUT)?;
     node.cli_ok(&["pki", "issue", ALICE, "--out", &out])?;
     connect(&cluster, &files(&out, ALICE)?).context("issued after the restore")
 }
@@ -120,7 +126,7 @@ fn handover(env: &TestEnv) -> Result {
         0,
         &["cluster's authority"],
     )?;
-    ensure!(cluster.node(edge).health_text("certificates-unrecorded").is_err(), "the records are complete");
+    cluster.node(edge).wait_health("certificates-uncompared", None, TIMEOUT)?;
     expect_script(&cluster, edge, "pontoon pki issue bob --san robert", 0, &["cluster's authority"])?;
 
     cluster.node(edge).apply(&gateway_toml(&dir, &format!("key = \"{dir}/ca.key\""), "relaxed"))?;

@@ -14,7 +14,7 @@ use node_observe::Event;
 use raft::state::limits::{USERS_COMMAND_LEN_MAX, USERS_PER_COMMAND_MAX};
 use raft::state::{ChangeUser, Command, State, UserAction as Action, UserSettings};
 
-use super::{PasswordConnections, commit, notices, parse_name, unknown_groups, unrecorded_notice, validate};
+use super::{PasswordConnections, commit, notices, parse_name, unknown_groups, unrecorded_notices, validate};
 use crate::daemon::Daemon;
 
 const NOTICES_MAX: usize = 20;
@@ -31,7 +31,9 @@ impl Handle<call::ImportUsers> for Daemon {
         let (added, updated) = (done.added.len(), done.updated.len());
         self.observe.emit(Event::UsersImported { added, updated, closed: done.closed });
         let (after, names) = (cluster.state(), [&done.added[..], &done.updated[..]].concat());
-        done.notices.extend(blocking(move || first_notices(names, &after, &gateway, now)).await?);
+        let names = Vec::from_iter(names.into_iter().map(UserName::from_stored));
+        done.notices.extend(unrecorded_notices(&names, &after, &self.observe));
+        done.notices.extend(blocking(move || first_notices(&names, &after, &gateway, now)).await?);
         done.unanswered = self.confirm_applied(done.index).await;
         Ok(done)
     }
@@ -132,11 +134,9 @@ fn releases(changes: &[ChangeUser], state: &State, at: Millis) -> Vec<ChangeUser
     releases
 }
 
-fn first_notices(names: Vec<String>, state: &State, gateway: &Gateway, now: Millis) -> Vec<String> {
+fn first_notices(names: &[UserName], state: &State, gateway: &Gateway, now: Millis) -> Vec<String> {
     let connections = PasswordConnections::of(gateway);
-    let names = Vec::from_iter(names.into_iter().map(UserName::from_stored));
-    let of_users = names.iter().flat_map(|name| notices(name, state, gateway, &connections, now));
-    let mut all = unrecorded_notice(&names, state, gateway).into_iter().chain(of_users);
+    let mut all = names.iter().flat_map(|name| notices(name, state, gateway, &connections, now));
     let mut first: Vec<String> = all.by_ref().take(NOTICES_MAX).collect();
     first.extend(all.next().map(|_| format!("only the first {NOTICES_MAX} notes are shown")));
     first

@@ -17,7 +17,7 @@ use node_api::text::abridged;
 use node_control::call::CLOSE_TUNNEL;
 use node_control::wire::{HexSecret, UsersPage};
 use node_control::{ControlResult, Handle, call};
-use node_observe::Event;
+use node_observe::{Event, HealthCode, Observe};
 use raft::state::limits::USERS_MAX;
 use raft::state::{ChangeUser, Command, Effect, Refusal, State, UserAction, UserSettings};
 use raft::{Cluster, ProposeError};
@@ -26,12 +26,9 @@ use self::connections::{PasswordConnections, other_ways_in};
 use super::timestamp;
 use crate::cluster::propose::proposal_error;
 use crate::daemon::Daemon;
-use crate::revocation::unrecorded::Unrecorded;
 
 /// Users in one reply to `call::ListUsers`.
 const PAGE_USERS: usize = 1_000;
-/// The most holders of unrecorded certificates that a notice names.
-const HOLDERS_NAMED_MAX: usize = 10;
 
 impl Handle<call::ListUsers> for Daemon {
     async fn handle(&self, call::ListUsers { after }: call::ListUsers) -> ControlResult<UsersPage> {
@@ -103,7 +100,7 @@ impl Daemon {
         let user =
             user.ok_or_else(|| UserError::failed("the user was added, and removed again at the same time"))?;
         notices.extend(self::notices(&name, &after, &gateway, &connections, now));
-        notices.extend(unrecorded_notice(std::slice::from_ref(&name), &after, &gateway));
+        notices.extend(unrecorded_notices(std::slice::from_ref(&name), &after, &self.observe));
         if old.is_none() && after.certificates().of_user(&name).any(|it| it.revoked_at.is_none()) {
             notices.push(format!("{name} already has a certificate, which removing the user would revoke"));
         }
@@ -231,20 +228,14 @@ fn unknown_groups(changes: &[ChangeUser], gateway: &Gateway) -> Vec<String> {
     if unknown.is_empty() { Vec::new() } else { vec![notice] }
 }
 
-/// Returns a notice if one of `names` loses access, now or later, and the cluster may lack a record of the user's certificate.
-fn unrecorded_notice(names: &[UserName], state: &State, gateway: &Gateway) -> Option<String> {
-    let ends = |name: &&UserName| state.users().get(name).is_none_or(|user| user.end().is_some());
-    let leaving = Vec::from_iter(names.iter().filter(ends).map(UserName::identity));
-    let tunnels = leaving.iter().flat_map(|identity| state.records_of_peer(identity)).map(|it| &**it);
-    let holders = Unrecorded::find(state, gateway, tunnels).filter(|_| !leaving.is_empty())?.holders();
-    let has_no_records = state.certificates().iter().next().is_none();
-    let cause = match holders[..] {
-        [] => has_no_records.then(|| "any certificate".to_owned())?,
-        _ => format!("the certificates of {}", abridged(&holders, HOLDERS_NAMED_MAX, ", ")),
-    };
-    Some(format!(
-        "the cluster has no record of {cause}, so it may miss a user's:  pontoon pki list --dir DIR; pontoon pki revoke NAME"
-    ))
+/// Returns what health says of missing records, if one of `names` loses access now or later.
+fn unrecorded_notices(names: &[UserName], state: &State, observe: &Observe) -> Vec<String> {
+    let ends = |name: &UserName| state.users().get(name).is_none_or(|user| user.end().is_some());
+    let codes =
+        [HealthCode::CertificatesUncompared, HealthCode::CertificatesUnrecorded].map(HealthCode::name);
+    let raised =
+        observe.health().into_iter().filter(|it| codes.contains(&&*it.code) && names.iter().any(ends));
+    raised.map(|it| format!("{}:  pontoon pki list --dir DIR; pontoon pki revoke NAME", it.text)).collect()
 }
 
 /// Returns the facts that could make a change surprising. `state` includes the change.
