@@ -97,8 +97,10 @@ pub(super) fn record(shared: &Shared, link: &PathLink, answer: Option<OcspStatus
         let is_asked = requests.failure.as_ref().is_some_and(|it| it.question.as_ref() == Some(link));
         let is_crl =
             matches!(key, Key::Crl(_)) && of.certificates.iter().any(|ca| IssuerId::of(ca) == link.issuer);
-        if is_asked || requests.needed_by.as_ref() == Some(link) || is_crl && answer.is_none() {
-            requests.needed_by = answer.is_none().then(|| link.clone());
+        if answer.is_some() {
+            requests.needed_by.take_if(|it| it == link);
+        } else if is_asked || is_crl {
+            requests.needed_by.get_or_insert_with(|| link.clone());
         }
     }
 }

@@ -65,7 +65,7 @@ pub(super) struct Requests {
     pub failure: Option<Failure>,
     pub answered_at: Option<Instant>,
     reported_at: Option<Instant>,
-    /// The last certificate that has needed this CRL, or has got no status when this responder failed, until it gets one.
+    /// A certificate that has needed this CRL, or has got no status when this responder failed, until it gets one.
     pub needed_by: Option<PathLink>,
     /// The validators of the last CRL. This and the remaining fields are for downloads only.
     pub version: Validators,

@@ -84,6 +84,14 @@ async fn responder_of_other_certificates_hides_no_failure() {
         answer(updater.shared.clone(), Request { missing, settled }, Arc::new(Semaphore::new(1))).await;
         updater.responder(&root, other, |it| it.on_answer(Instant::now()));
         assert!(updater.health().contains(UNAVAILABLE), "{own}");
+
+        let second = PathLink { serial: vec![8], ..link(&root) };
+        let failure = Failure::new(Instant::now(), "refused".into(), Some(second.clone()));
+        updater.responder(&root, own, |it| it.failure = Some(failure));
+        let good =
+            OcspStatus { is_revoked: false, this_update: 0, next_update: 1, has_configured_signer: false };
+        record(&updater.shared, &second, Some(good));
+        assert!(updater.health().contains(UNAVAILABLE), "{own}: another certificate has a status");
     }
 }
 
