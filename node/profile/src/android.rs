@@ -49,7 +49,7 @@ pub(super) fn write(profile: &Profile) -> String {
     let local = &mut document["local"];
     // The identity defaults to the user name, or to the certificate's subject.
     let is_default = match profile.auth.uses_password() {
-        true => profile.user.is_empty() || profile.id == Identity::parse(&profile.user),
+        true => profile.id == Identity::parse(profile.login_name().unwrap_or(super::select::SHARED_IDENTITY)),
         false => profile.id.kind == IdKind::Dn,
     };
     if !is_default {

@@ -21,7 +21,7 @@ use super::{Profile, Request, Sources, Tunnel, algorithms, apple, plain_name};
 const USER_LEN_MAX: usize = 256;
 
 /// Stands for `*` in the IKE identity of a profile for all users. The gateway knows a user by the EAP identity.
-const SHARED_IDENTITY: &str = "vpn-user";
+pub(super) const SHARED_IDENTITY: &str = "vpn-user";
 
 /// The number of connections that an error names.
 const LISTED_MAX: usize = 10;

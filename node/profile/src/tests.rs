@@ -394,7 +394,9 @@ fn profile_without_a_user_leaves_the_name_to_the_client() {
         let own = Request { connection: Some("staff".into()), ..request(client) };
         assert_eq!([has_name(own), has_name(shared(client))], [true, false], "{client:?}");
     }
-    let of_corp = derive(&STAFF.replace("id = \"*\"", "id = \"*@corp\""), &shared(Apple)).unwrap();
-    assert!(String::from_utf8_lossy(of_corp.content.as_bytes()).contains("vpn-user@corp"));
+    for client in [Apple, Android] {
+        let of_corp = derive(&STAFF.replace("id = \"*\"", "id = \"*@corp\""), &shared(client)).unwrap();
+        assert!(String::from_utf8_lossy(of_corp.content.as_bytes()).contains("vpn-user@corp"), "{client:?}");
+    }
     assert_eq!(derive(STAFF, &shared(Swanctl)).unwrap_err().exit, Exit::Usage);
 }
