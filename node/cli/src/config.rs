@@ -131,9 +131,13 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
 fn confirm_if_outdated(source: &GatewaySource, context: &Context) -> Result<(), UserError> {
     let diff = context.slow_call(diff_call(source), CHANGE_TIMEOUT)?;
     let widens = discards_settings(&diff.changes) && diff.access.iter().any(|it| !it.gains.is_empty());
+    let is_old = |it: &ConfigChange| it.new.is_none() && it.added.as_ref().is_some_and(|it| it.or_earlier);
     let harm = match diff.changes.iter().filter_map(|change| change.undoes).min() {
         Some(revision) => format!("undoes changes that were made in revision {revision} or later"),
         None if widens => "discards settings in force that control access".to_owned(),
+        None if diff.changes.iter().any(is_old) => {
+            "removes settings that are older than the stored revisions".to_owned()
+        }
         None => return Ok(()),
     };
     let question = format!("{}This {harm}. Apply it? [y/N]", diff_text(&diff));

@@ -144,8 +144,10 @@ impl GatewaySource {
             .hint("pontoon config show"));
         };
         let [chain_file, key_file] = files;
-        let uses = referenced_files(&model).iter().filter(|it| files.contains(&it.file)).count();
-        if uses > files.len() * connections.len() {
+        let keeps_key = chain_file != key_file && self.files.get(key_file) == Some(key);
+        let changed = if keeps_key { &files[..1] } else { &files[..] };
+        let uses = referenced_files(&model).iter().filter(|it| changed.contains(&it.file)).count();
+        if uses > changed.len() * connections.len() {
             let what = format!("{chain_file:?} or {key_file:?} has a further use; nothing was changed");
             return Err(UserError::usage(what).hint("give the gateway's certificate and key their own files"));
         }

@@ -18,8 +18,10 @@ pub fn discards_settings(changes: &[ConfigChange]) -> bool {
 
 /// Returns a notice of the keys that return to an earlier state, such as the secret of a removed user, or a `crl` that goes.
 pub(crate) fn undone(changes: &[ConfigChange]) -> Option<String> {
-    let undoing = changes.iter().filter(|change| change.undoes.is_some());
-    let keys: Vec<String> = undoing.map(|change| change.key.clone()).collect();
+    let mut undoing = Vec::from_iter(changes.iter().filter(|change| change.undoes.is_some()));
+    // The list may be abridged, and what returns or changes can readmit a peer.
+    undoing.sort_by_key(|change| (change.new.is_none(), !change.key.starts_with("secrets.")));
+    let keys: Vec<String> = undoing.into_iter().map(|change| change.key.clone()).collect();
     (!keys.is_empty())
         .then(|| format!("this undoes earlier changes of {}", abridged(&keys, LISTED_MAX, ", ")))
 }

@@ -138,7 +138,9 @@ fn exchange_if_shared(dir: &Path, context: &Context) -> Result<(), UserError> {
 
 fn warn_of_earlier_cluster(dir: &Path, known: &ClusterCertificates, context: &Context) {
     let is_new = Directory::issuer(dir).is_some_and(|id| !has_ca(known, &hex::encode(id.0)));
-    if is_new && files::exists(&dir.join(IN_CLUSTER)) {
+    let has_issued =
+        directory::records(dir).is_ok_and(|all| !all.is_empty()) || !files::exists(&dir.join(RECORDS));
+    if is_new && has_issued && files::exists(&dir.join(IN_CLUSTER)) {
         context.out.warn(&format!(
             "warning: an earlier cluster had the records of the CA in {}, and what it issued or revoked is unknown here; \
              restore its backup, or check `pontoon pki list` and revoke again",
@@ -159,6 +161,9 @@ pub(super) fn exchange(
     let sent = Vec::from_iter(directory.records.iter().filter(|it| !missed.holds_back(it)).cloned());
     to_cluster(&sent, known, context)?;
     let issuer = hex::encode(directory.authority.id().0);
+    if known.issuer.as_ref() == Some(&issuer) {
+        mark(&directory.path, context);
+    }
     if missed.is_empty() && (is_named || directory::is_original(&directory.path)) {
         mark_compared(&issuer, known, context);
     }

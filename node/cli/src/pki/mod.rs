@@ -223,7 +223,9 @@ fn issue(
     let text = |Written { source, certificate, files }: &Written| {
         let CertificateRecord { name, kind, serial, expires_at, .. } = certificate;
         let next = match (kind, is_renewal) {
-            (CertificateKind::Gateway, true) => "pontoon config apply, with the new files".to_owned(),
+            (CertificateKind::Gateway, true) => {
+                format!("pontoon config certificate --cert {name}.pem --key {name}.key, in that directory")
+            }
             (CertificateKind::Gateway, false) => {
                 "set local.cert and local.key in gateway.toml, and apply it".to_owned()
             }

@@ -105,7 +105,6 @@ impl Store {
             let issuer = hex::encode(directory.authority.id().0);
             if known.issuer.as_ref() == Some(&issuer) {
                 held_back = exchange(&mut directory, &known)?;
-                handover::mark(&directory.path, context);
                 same_dir = Some(directory.path);
             } else if known.issuer.is_some() && dir.is_none() {
                 context.out.warn(&format!(

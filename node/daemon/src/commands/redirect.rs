@@ -26,6 +26,10 @@ impl Handle<call::Redirect> for Daemon {
         let own = self.cluster_addresses().await;
         // Peers begin to leave with the commit, so they are counted in the state before it.
         let before = cluster.state();
+        if own.is_empty() && rule.is_some() && before.members().is_witness(cluster.node()) {
+            return Err(UserError::failed("no gateway has reported its addresses; nothing was changed")
+                .hint("pontoon status"));
+        }
         let command = match &rule {
             Some(rule) => Command::Redirect(self.check_redirect(rule, &before, &own)?),
             None => Command::EndRedirects,
