@@ -1,19 +1,53 @@
 //! Replaces the gateway's certificate and key in a stored revision. Its text, its dialect and all other files stay.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use crypto::Secret;
 use crypto::certificate::{Certificate, Credential, name_text};
-use ipsec::policy::{Connection, Identity};
+use crypto::hash::sha256;
+use ipsec::policy::{Connection, Dialect, Identity};
 use node_api::error::UserError;
 
 use crate::diagnostic::Code;
 use crate::model::{Table, Value};
-use crate::source::referenced_files;
+use crate::source::{REPLACED_MARKER, referenced_files};
 use crate::{Diagnostic, GatewaySource, compile_committed, rejection_error};
 
+/// The most replaced certificates that a revision remembers.
+const REPLACED_MAX: usize = 1_024;
+
+type Fingerprint = [u8; 8];
+
 impl GatewaySource {
+    /// Takes over the replaced certificates that `previous` remembers. A change that `bypasses_file`, as `config certificate` and
+    /// `config edit` do, adds those that it replaces, because the administrator's file still has them.
+    pub fn note_replaced(&mut self, previous: &GatewaySource, bypasses_file: bool) {
+        let own = if bypasses_file { previous.own_fingerprints() } else { Vec::new() };
+        let all = [previous.replaced(), own, self.replaced()].concat();
+        let mut seen = BTreeSet::from_iter(self.own_fingerprints());
+        self.set_replaced(Vec::from_iter(all.into_iter().filter(|it| seen.insert(*it))));
+    }
+
+    /// Oldest first.
+    fn replaced(&self) -> Vec<Fingerprint> {
+        self.files.get(REPLACED_MARKER).map_or(Vec::new(), |it| it.as_bytes().as_chunks().0.to_vec())
+    }
+
+    fn set_replaced(&mut self, all: Vec<Fingerprint>) {
+        self.files.remove(REPLACED_MARKER);
+        if !all.is_empty() && self.dialect() >= Dialect::V6 {
+            let newest = &all[all.len().saturating_sub(REPLACED_MAX)..];
+            self.files.insert(REPLACED_MARKER.to_owned(), Secret::from(newest.concat()));
+        }
+    }
+
+    fn own_fingerprints(&self) -> Vec<Fingerprint> {
+        let (model, _) = Table::parse(&self.toml);
+        let files = credential_files(&model).into_keys().filter_map(|[chain, _]| self.files.get(chain));
+        files.filter_map(leaf).map(|it| fingerprint(&it)).collect()
+    }
+
     /// Puts the certificates and keys of the revision in force in place of those that they have replaced. `history` begins with
     /// that revision, and goes back. If earlier revisions were dropped, `dropped_before_s` is the Unix time of its oldest.
     /// Returns the names of the certificates' files. Fails if the renewal of one does not fit this source.
@@ -23,20 +57,29 @@ impl GatewaySource {
         dropped_before_s: Option<i64>,
     ) -> Result<Vec<String>, UserError> {
         let Some(current) = history.first() else { return Ok(Vec::new()) };
-        let age = |wanted: &Certificate| {
-            history.iter().rposition(|it| it.files.values().any(|file| leaf(file).as_ref() == Some(wanted)))
+        let (remembered, now_s) = (current.replaced(), crate::crl_cache::local_time_s());
+        let has = |revision: &GatewaySource, wanted: &Certificate| {
+            revision.files.values().any(|file| leaf(file).as_ref() == Some(wanted))
         };
-        let now_s = crate::crl_cache::local_time_s();
-        let was_replaced = |old: &Certificate, new: &Certificate| match age(old) {
-            // A valid certificate ends the outage that an expired one causes.
-            _ if new.valid.1 < now_s && now_s <= old.valid.1 => false,
-            // The history lacks a certificate that was replaced long ago, or before the cluster was rebuilt.
-            None => {
-                let may_be_dropped = dropped_before_s.is_some_and(|at| old.valid.0 < at);
-                let is_predecessor = operator(old) == operator(new) && old.valid.1 <= new.valid.1;
-                old.valid.0 < new.valid.0 && (may_be_dropped || is_predecessor)
+        let age = |wanted: &Certificate| history.iter().rposition(|it| has(it, wanted));
+        let is_known = |it: &Certificate| remembered.contains(&fingerprint(it)) || age(it).is_some();
+        let was_replaced = |old: &Certificate, new: &Certificate| {
+            let is_same_ca = operator(old) == operator(new);
+            match history.iter().position(|it| has(it, old)) {
+                // A valid certificate ends the outage that an expired one causes.
+                _ if new.valid.1 < now_s && now_s <= old.valid.1 => false,
+                _ if remembered.contains(&fingerprint(old)) => true,
+                // A file that has changed the CA can change it back. An earlier release has not noted whether it was a file.
+                Some(last) => {
+                    age(old) > age(new)
+                        && (is_same_ca || history[last.saturating_sub(1)].dialect() < Dialect::V6)
+                }
+                // It may have been replaced long ago, or before the cluster was rebuilt.
+                None => {
+                    let may_be_dropped = dropped_before_s.is_some_and(|at| old.valid.0 < at);
+                    old.valid.0 < new.valid.0 && (may_be_dropped || is_same_ca && old.valid.1 <= new.valid.1)
+                }
             }
-            known => known > age(new),
         };
         let (text, mut kept) = (self.toml.clone(), Vec::new());
         let (model, current_model) = (Table::parse(&text).0, Table::parse(&current.toml).0);
@@ -73,7 +116,7 @@ impl GatewaySource {
                 self.substituted([chain, key], Some(name), true)
             });
             // Without the history, a certificate that fits where the other does not is no predecessor.
-            let renewed = attempts.reduce(Result::or).filter(|it| it.is_ok() || age(applied).is_some());
+            let renewed = attempts.reduce(Result::or).filter(|it| it.is_ok() || is_known(applied));
             let Some(renewed) = renewed else { continue };
             *self = renewed.map_err(|error| {
                 UserError::usage(format!(
@@ -84,6 +127,7 @@ impl GatewaySource {
                     "pontoon config edit   (starts from the revision in force, and accepts any certificate)",
                 )
             })?;
+            self.set_replaced([self.replaced(), vec![fingerprint(applied)]].concat());
             kept.push((*chain_file).to_owned());
         }
         Ok(kept)
@@ -175,6 +219,10 @@ fn leaf(file: &Secret) -> Option<Certificate> {
     Certificate::from_pem(file.as_bytes()).ok()?.into_iter().next()
 }
 
+fn fingerprint(certificate: &Certificate) -> Fingerprint {
+    sha256(&[certificate.as_der()]).as_chunks().0[0]
+}
+
 /// Returns the organization in the name of the issuer, or else the whole name. A public CA alternates between intermediates.
 fn operator(certificate: &Certificate) -> String {
     let name = name_text(&certificate.issuer).unwrap_or_default();
@@ -197,8 +245,6 @@ fn credential_files<'t>(model: &'t Table<'_>) -> BTreeMap<[&'t str; 2], Vec<&'t 
 
 #[cfg(test)]
 mod tests {
-    use ipsec::policy::Dialect;
-
     use super::*;
     use crate::gateway_toml::tests::certificates::ca::{Ca, Key};
     use crate::gateway_toml::tests::certificates::with_all_files;
@@ -267,6 +313,38 @@ mod tests {
         for (old, is_kept) in [(until(2021), true), (until(2999), false)] {
             let kept = old.clone().keep_renewed(&[until(2022), old], None).unwrap();
             assert_eq!(!kept.is_empty(), is_kept);
+        }
+    }
+
+    #[test]
+    fn replaced_certificate_is_remembered_beyond_the_history() {
+        let (old, files) =
+            (stored(&[["a", "gw.pem", "gw.key"]], "").with_dialect(Dialect::V6), with_all_files("").files);
+        let mut current = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
+        current.note_replaced(&old, true);
+        let mut applied = old.clone();
+        assert_eq!(applied.keep_renewed(&[current.clone()], None).unwrap(), ["gw.pem"]);
+        applied.note_replaced(&current, false);
+        assert_eq!(applied, current, "an unchanged file makes no revision");
+
+        let mut restored = old.clone();
+        restored.note_replaced(&current, true);
+        assert_eq!(restored.replaced(), current.own_fingerprints());
+    }
+
+    #[test]
+    fn change_of_the_ca_by_a_file_can_be_reverted_by_a_file() {
+        let old = stored(&[["a", "gw.pem", "gw.key"]], "").with_dialect(Dialect::V6);
+        let staging = Ca::root_with("staging", |it| {
+            it.distinguished_name.push(rcgen::DnType::OrganizationName, "staging")
+        });
+        let own = staging.issue("gateway", &["gw.example.org"], Key::P256);
+        let [chain, key] = [own.certificate, own.key].map(|it| Secret::from(it.into_bytes()));
+        for bypasses_file in [false, true] {
+            let mut current = old.with_certificate(&chain, &key, None).unwrap();
+            current.note_replaced(&old, bypasses_file);
+            let kept = old.clone().keep_renewed(&[current, old.clone()], None).unwrap();
+            assert_eq!(!kept.is_empty(), bypasses_file);
         }
     }
 

@@ -174,7 +174,9 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
         caught_up?;
         radius_restrictions::unmark_if_unused(&mut source, &change.gateway);
         source.unmark_unused_path_rules(&change.gateway);
-        let previous = change.previous;
+        // The `config certificate` of 0.4.0 does not send `exact`.
+        let bypasses_file = exact || if_revision.is_some() && source.toml == change.current.toml;
+        let (source, previous) = (change.with_replaced(source, bypasses_file).await?, change.previous);
         if let Some(wanted) = if_revision.filter(|wanted| *wanted != previous) {
             return Err(revision_conflict(previous, wanted));
         }
@@ -202,6 +204,7 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
         let (source, mut notices) =
             if is_undo { (source, Vec::new()) } else { keep_renewed(self, source).await? };
         let change = Change::new(self, source.clone(), CrlRemoval::Refused).await?;
+        let source = change.with_replaced(source, false).await?;
         // A revision that came after the check may have revoked a certificate.
         let checked = Some(change.previous);
         let sets_key = |it: &api::ConfigChange| {
@@ -285,6 +288,20 @@ impl Change {
         let kept = backend.other_revocations(&gateway)?;
         let crls = blocking(move || crl_files::review(&old, &new, kept, removal)).await?;
         Ok(Change { previous, current, changes, gateway, crls })
+    }
+
+    /// Returns `source` with the note of the certificates that have been replaced.
+    async fn with_replaced(
+        &self,
+        mut source: GatewaySource,
+        bypasses_file: bool,
+    ) -> ControlResult<GatewaySource> {
+        let current = self.current.clone();
+        blocking(move || {
+            source.note_replaced(&current, bypasses_file);
+            source
+        })
+        .await
     }
 
     /// Returns true if `source` is the current revision or its export. The comparison includes the marks that decide

@@ -50,7 +50,7 @@ pub(crate) async fn keep_renewed<B: ConfigStore>(
     let history: Vec<_> = history.into_iter().map(|it| it.source).collect();
     blocking(move || {
         let notice = |file| format!(
-            "{file} is older than the certificate in force, which stays; to install {file} anyway, use `pontoon config certificate`"
+            "{file} is older than the certificate in force, which stays; to install {file} anyway, use `pontoon config certificate` or `config edit`"
         );
         let notices = source.keep_renewed(&history, dropped_before_s)?.into_iter().map(notice).collect();
         Ok((source, notices))

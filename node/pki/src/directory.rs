@@ -111,6 +111,10 @@ impl Directory {
         !self.copied.contains(serial) && self.records.iter().any(|it| it.serial == serial)
     }
 
+    pub fn count_issued(&self) -> usize {
+        self.records.iter().filter(|it| !self.copied.contains(&it.serial)).count()
+    }
+
     /// Issues and records a certificate.
     pub fn issue(&mut self, request: &CertificateRequest, now_s: u64) -> Result<Issued, UserError> {
         let issued =

@@ -4,7 +4,7 @@
 //!   the directory has the records ── a revision names its key ──> the cluster has them, also if the key leaves it again
 //! ```
 //!
-//! The cluster notes that it has been compared with the directory, and health asks for that until then.
+//! The cluster notes that it has all records at the first handover, or when `pki list --dir` names the directory.
 //! A directory that was handed over is used only while its cluster answers, and records there whatever it issues or revokes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use ipsec::policy::Gateway;
 use node_api::error::UserError;
+use node_api::output::counted;
 use node_api::{CertificateKind, ClusterCertificates};
 use node_config::{GatewaySource, node_toml};
 use node_control::{call, is_unknown_request};
@@ -81,11 +82,11 @@ pub fn around_apply<T>(
     let _lock: Option<File> =
         (has_records || Directory::has_ca(dir)).then(|| directory::lock(dir)).transpose()?;
     let records = directory::records(dir)?;
-    let missed = Missed::find(&records, &known)?;
-    missed.warn(dir, context);
+    Missed::find(&records, &known)?.warn(dir, context);
     // This revision may drop the CRL, so no revocation is held back.
     let has_sent = to_cluster(&records, &known, context)?;
-    if missed.is_empty() && directory::is_original(dir) {
+    // Otherwise this may be one of several directories, or a copy.
+    if !has_ca(&known, &issuer) && directory::is_original(dir) {
         mark_compared(&issuer, &known, context);
     }
     // The mark goes first, because the revision may be committed although this command is interrupted or fails.
@@ -115,6 +116,23 @@ pub fn exchange_with_defaults(context: &Context) {
     }
 }
 
+/// Does what it can about the records that an earlier release has missed, and asks for the rest.
+pub fn after_upgrade(context: &Context) {
+    exchange_with_defaults(context);
+    let Ok(ClusterCertificates { issuer, certificates, compared: Some(compared), .. }) =
+        list(None, false, context)
+    else {
+        return;
+    };
+    if issuer
+        .into_iter()
+        .chain(certificates.into_iter().map(|it| it.issuer))
+        .any(|it| !compared.contains(&it))
+    {
+        context.out.warn("note: an earlier release may have missed certificates; run `pontoon pki list --dir DIR` with the CA's directory");
+    }
+}
+
 fn exchange_or_warn(dir: &Path, context: &Context) {
     // A daemon of an older release does not know the call.
     if let Some(error) = exchange_if_shared(dir, context).err().filter(|it| !is_unknown_request(it)) {
@@ -131,7 +149,7 @@ fn exchange_if_shared(dir: &Path, context: &Context) -> Result<(), UserError> {
     warn_of_earlier_cluster(dir, &known, context);
     if Directory::issuer(dir).is_some_and(|id| has_ca(&known, &hex::encode(id.0))) {
         let mut directory = Directory::open(dir)?;
-        exchange(&mut directory, &known, false, context)?.warn(dir, context);
+        exchange(&mut directory, &known, context)?.warn(dir, context);
     }
     Ok(())
 }
@@ -150,11 +168,10 @@ fn warn_of_earlier_cluster(dir: &Path, known: &ClusterCertificates, context: &Co
 }
 
 /// Gives `directory` and the cluster that has or had its key each other's records, except those that it returns. `known` is the
-/// cluster's whole list. With `is_named`, the administrator says that this is the CA's directory.
+/// cluster's whole list.
 pub(super) fn exchange(
     directory: &mut Directory,
     known: &ClusterCertificates,
-    is_named: bool,
     context: &Context,
 ) -> Result<Missed, UserError> {
     let missed = Missed::find(&directory.records, known)?;
@@ -163,9 +180,6 @@ pub(super) fn exchange(
     let issuer = hex::encode(directory.authority.id().0);
     if known.issuer.as_ref() == Some(&issuer) {
         mark(&directory.path, context);
-    }
-    if missed.is_empty() && (is_named || directory::is_original(&directory.path)) {
-        mark_compared(&issuer, known, context);
     }
     let own: BTreeSet<_> = directory.records.iter().map(|it| (&it.serial, it.revoked_at.is_some())).collect();
     let listed = known.certificates.iter().filter(|it| it.issuer == issuer);
@@ -182,15 +196,44 @@ pub(super) fn exchange(
     Ok(missed)
 }
 
-fn mark_compared(issuer: &str, known: &ClusterCertificates, context: &Context) {
-    if known.compared.as_ref().is_some_and(|all| all.iter().all(|it| it != issuer))
-        && let Err(error) = context.slow_call(call::MarkCompared { issuer: issuer.to_owned() }, TIMEOUT)
-    {
+/// Ends `certificates-uncompared` after an `exchange` with a directory that the administrator has named, and says what to check.
+pub(super) fn complete_comparison(directory: &Directory, known: &ClusterCertificates, context: &Context) {
+    let issuer = hex::encode(directory.authority.id().0);
+    if !mark_compared(&issuer, known, context) {
+        return;
+    }
+    let (path, own) = (directory.path.display(), directory.count_issued());
+    context.out.warn(&match own {
+        0 => format!("warning: {path} has issued nothing; if the CA has another directory, repeat this command with it"),
+        _ => format!("note: the cluster has the {} that {path} has issued; repeat this command for any other copy of it", counted(own as u64, "certificate")),
+    });
+    let users = crate::user::all(context).map(|it| it.users).unwrap_or_default();
+    let users = BTreeSet::from_iter(users.into_iter().map(|it| it.name.to_ascii_lowercase()));
+    let valid = directory.records.iter().filter(|it| it.revoked_at.is_none() && it.expires_at >= now_s());
+    let names = valid.filter(|it| !it.is_gateway).map(|it| it.name.to_ascii_lowercase());
+    let names = Vec::from_iter(BTreeSet::from_iter(names.filter(|it| !users.contains(it))));
+    if !names.is_empty() {
+        context.out.warn(&format!(
+            "warning: these have a valid certificate, and are no managed users: {}; if you have removed or revoked one of \
+             them, run `pontoon pki revoke NAME`",
+            names.join(", ")
+        ));
+    }
+}
+
+/// Returns whether the cluster has noted it only now.
+fn mark_compared(issuer: &str, known: &ClusterCertificates, context: &Context) -> bool {
+    if known.compared.as_ref().is_none_or(|all| all.iter().any(|it| it == issuer)) {
+        return false;
+    }
+    let marked = context.slow_call(call::MarkCompared { issuer: issuer.to_owned() }, TIMEOUT);
+    if let Err(error) = &marked {
         context.out.warn(&format!(
             "warning: the cluster has not noted the comparison of the records: {}",
             error.what
         ));
     }
+    marked.is_ok()
 }
 
 /// The directory's copy outlasts a lost cluster, but a full disk must not block a revocation.

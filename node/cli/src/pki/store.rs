@@ -94,14 +94,17 @@ impl Store {
         let directory =
             (dir.is_some() || Directory::has_ca(path)).then(|| Directory::open(path)).transpose()?;
         let exchange = |directory: &mut Directory, known: &ClusterCertificates| {
-            let mut missed: Missed = handover::exchange(directory, known, dir.is_some(), context)?;
+            let mut missed: Missed = handover::exchange(directory, known, context)?;
+            if purpose == Purpose::List && dir.is_some() && missed.is_empty() {
+                handover::complete_comparison(directory, known, context);
+            }
             name.filter(|_| purpose == Purpose::Revoke).inspect(|name| missed.on_decision(name));
             missed.warn(&directory.path, context);
             Ok::<Vec<_>, UserError>(missed.held_back().filter(|it| is_wanted(it)).cloned().collect())
         };
         let (mut same_dir, mut held_back) = (None, Vec::new());
         if let Some(mut directory) = directory {
-            let known = list_beside(&directory, context)?;
+            let known = list_beside(&directory, purpose, context)?;
             let issuer = hex::encode(directory.authority.id().0);
             if known.issuer.as_ref() == Some(&issuer) {
                 held_back = exchange(&mut directory, &known)?;
@@ -262,7 +265,11 @@ impl Store {
 }
 
 /// Asks the cluster for its CA and all its records. The result is empty if no daemon answers, and `directory` needs none.
-fn list_beside(directory: &Directory, context: &Context) -> Result<ClusterCertificates, UserError> {
+fn list_beside(
+    directory: &Directory,
+    purpose: Purpose,
+    context: &Context,
+) -> Result<ClusterCertificates, UserError> {
     let own = Some(hex::encode(directory.authority.id().0));
     match list(None, false, context) {
         Ok(listed) if listed.issuer == own => Ok(listed),
@@ -276,7 +283,7 @@ fn list_beside(directory: &Directory, context: &Context) -> Result<ClusterCertif
                 && matches!(error.exit, Exit::Unreachable | Exit::Usage) =>
         {
             // An earlier release has left no mark in a directory whose key it gave to the cluster.
-            if error.exit == Exit::Unreachable && may_be_node(context) {
+            if purpose != Purpose::List && error.exit == Exit::Unreachable && may_be_node(context) {
                 let dir = directory.path.display();
                 context.out.warn(&format!(
                     "warning: no daemon answers; if a cluster has or had the key of this CA, it misses what is issued or \
@@ -299,7 +306,7 @@ fn warn_of_missing_records(listed: &ClusterCertificates, purpose: Purpose, conte
     if purpose == Purpose::Revoke && listed.issuer.as_ref().is_some_and(is_uncompared) {
         context
             .out
-            .warn("note: the cluster may lack records of its CA's directory; add --dir DIR to compare them");
+            .warn("note: the cluster may lack records of its CA's directory; `pontoon pki list --dir DIR` compares them");
     }
     if listed.authority.is_none() {
         context.out.warn("warning: the cluster no longer issues, and may have no record of newer certificates; add --dir DIR for the CA's directory");

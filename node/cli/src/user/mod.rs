@@ -181,6 +181,10 @@ fn ask(action: UserAction, name: &UserName, context: &Context) -> Result<Passwor
 }
 
 fn list(context: &Context) -> Result<Exit, UserError> {
+    context.finish(&all(context)?, text::list, text::list_rows)
+}
+
+pub(super) fn all(context: &Context) -> Result<Users, UserError> {
     let (mut client, mut all, mut after) = (context.client()?, Users::default(), None);
     loop {
         let UsersPage { users, next } = client.call(call::ListUsers { after }, context.timeout())?;
@@ -190,7 +194,7 @@ fn list(context: &Context) -> Result<Exit, UserError> {
         }
         after = next;
     }
-    context.finish(&all, text::list, text::list_rows)
+    Ok(all)
 }
 
 fn user_name(text: &str) -> Result<UserName, String> {

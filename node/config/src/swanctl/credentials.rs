@@ -2,6 +2,7 @@
 //! matches related files itself. Each file is read and decrypted once.
 
 use std::cell::{OnceCell, RefCell};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -302,7 +303,10 @@ impl CredentialDirs {
         let authorities = self.certificates_in(&self.authorities());
         let now_s = crate::crl_cache::local_time_s();
         // A valid root ends the chain before an expired certificate of the same CA from an older root extends it.
-        let rank = |it: &&Certificate| (!(it.valid.0..=it.valid.1).contains(&now_s), it.is_self_issued());
+        // Of several valid certificates of an intermediate, the one that lasts longest is taken.
+        let rank = |it: &&Certificate| {
+            (!(it.valid.0..=it.valid.1).contains(&now_s), it.is_self_issued(), Reverse(it.valid.1))
+        };
         while chain.len() < CHAIN_MAX
             && let Some(last) = chain.last()
             && let Some(next) = authorities

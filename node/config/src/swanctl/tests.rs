@@ -241,6 +241,12 @@ secrets {
     let beside_leftover = loaded(&[&files[..], &[("x509ca/cross.pem", &cross.certificate)]].concat());
     assert!(beside_leftover.gateway.is_some(), "{:?}", diagnose(&beside_leftover));
 
+    let end = rcgen::date_time_ymd(2040, 1, 1);
+    let ending = middle.certified_by("issuing", &root, |it| it.not_after = end);
+    let beside_ending = loaded(&[&files[..], &[("x509ca/a-first.pem", &ending)]].concat()).gateway.unwrap();
+    let intermediate = &beside_ending.connections[0].credential().unwrap().chain[1];
+    assert!(intermediate.valid.1 > end.unix_timestamp(), "the renewed intermediate is taken");
+
     let without_key = diagnose(&loaded(&files[..5]));
     let expected = "3:15 file: no private key matches x509/gw.pem".to_owned();
     assert!(without_key.contains(&expected), "{without_key:?}");

@@ -104,9 +104,10 @@ fn life_cycle(env: &TestEnv) -> Result {
     node.wait_health("certificates-uncompared", Some("may lack"), TIMEOUT)?;
     let removal = "pontoon config export copy; mv copy/files pki; pontoon user add eve --generate; pontoon user remove eve";
     expect_script(&cluster, first, removal, 0, &["may lack certificates"])?;
-    expect_script(&cluster, first, "pontoon pki list --dir pki", 0, &[])?;
-    node.wait_health("certificates-uncompared", None, TIMEOUT)?;
     node.cli_ok(&["pki", "issue", ALICE, "--out", &out])?;
+    let advice = ["has issued nothing", "no managed users: alice;"];
+    expect_script(&cluster, first, "pontoon pki list --dir pki", 0, &advice)?;
+    node.wait_health("certificates-uncompared", None, TIMEOUT)?;
     connect(&cluster, &files(&out, ALICE)?).context("issued after the restore")
 }
 
