@@ -117,11 +117,12 @@ impl Authority<'_> {
         let mut working = responders.iter().map(|(_, row)| row).filter(|row| row.requests.failure.is_none());
         // A login asks only the responders of its certificate.
         let has_answer = working.clone().any(|row| row.requests.answered_at.is_some());
-        let needed = responders.iter().filter(|(_, row)| row.requests.needed_by.is_some() || !has_answer);
-        let failed = Vec::from_iter(needed.filter(|(_, row)| row.requests.failure.is_some()));
+        let lacks_status = sources.lacks_status(IssuerId::of(self.ca));
+        let failed = responders.iter().filter(|(_, row)| row.requests.failure.is_some());
+        let failed = Vec::from_iter(failed.filter(|_| lacks_status || !has_answer));
         let has_responder = !responders.is_empty() && failed.is_empty();
         // Some certificates may name only a CRL, so a responder that others name does not replace one that is in use.
-        let uses_crl = self.urls.iter().any(|(_, row)| row.requests.needed_by.is_some())
+        let uses_crl = self.urls.iter().any(|(_, row)| lacks_status || row.requests.needed_by.is_some())
             || !lists.is_empty() && !working.any(|row| row.is_configured);
         if has_responder && !self.has_crl_key && !uses_crl {
             return;

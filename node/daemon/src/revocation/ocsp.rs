@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::Shared;
 use super::fetch::FetchError;
 use super::ocsp_query::query;
-use super::sources::{Failure, Key, PAUSE, Source};
+use super::sources::{Failure, Key, PAUSE};
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
 use crate::proto::{StatusRequest, StatusResponse};
@@ -93,16 +93,7 @@ pub(super) fn record(shared: &Shared, link: &PathLink, answer: Option<OcspStatus
     if is_revoked() && !was_revoked {
         shared.updated.notify_one();
     }
-    for (key, Source { requests, of, .. }) in &mut shared.sources.lock().rows {
-        let is_asked = requests.failure.as_ref().is_some_and(|it| it.question.as_ref() == Some(link));
-        let is_crl =
-            matches!(key, Key::Crl(_)) && of.certificates.iter().any(|ca| IssuerId::of(ca) == link.issuer);
-        if answer.is_some() {
-            requests.needed_by.take_if(|it| it == link);
-        } else if is_asked || is_crl {
-            requests.needed_by.get_or_insert_with(|| link.clone());
-        }
-    }
+    shared.sources.lock().on_question(link, answer.is_some(), Instant::now());
 }
 
 /// Returns the first verified status from the responders `named` for a login, or else from all of `ca`. Those that have

@@ -25,6 +25,9 @@ use super::fetch::Validators;
 pub(super) const PAUSE: Duration = Duration::from_secs(10);
 /// The retry delay doubles with each failure, up to this.
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(900);
+/// The time for which a certificate without a status counts, and that after an apply, which has the tunnels checked again.
+const UNANSWERED_MEMORY: [Duration; 2] = [Duration::from_secs(600), Duration::from_secs(60)];
+const UNANSWERED_MAX: usize = 1_024;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Key {
@@ -38,6 +41,8 @@ pub(super) struct Sources {
     pub rows: BTreeMap<Key, Source>,
     /// Whether the cache may have CRLs of URLs that have no row.
     pub has_leftovers: bool,
+    /// The certificates that have got no status from any responder, each until a time that outlasts its next question.
+    unanswered: BTreeMap<PathLink, Instant>,
 }
 
 pub(super) struct Source {
@@ -65,7 +70,7 @@ pub(super) struct Requests {
     pub failure: Option<Failure>,
     pub answered_at: Option<Instant>,
     reported_at: Option<Instant>,
-    /// A certificate that has needed this CRL, or has got no status when this responder failed, until it gets one.
+    /// The last certificate whose login has needed this CRL, until it gets a status.
     pub needed_by: Option<PathLink>,
     /// The validators of the last CRL. This and the remaining fields are for downloads only.
     pub version: Validators,
@@ -159,9 +164,10 @@ impl Sources {
     /// Makes every source due.
     pub fn reset(&mut self) {
         let now = Instant::now();
-        for (key, Source { requests, .. }) in &mut self.rows {
+        self.unanswered.values_mut().for_each(|until| *until = (now + UNANSWERED_MEMORY[1]).min(*until));
+        for Source { requests, .. } in self.rows.values_mut() {
             // A new responder may stand in. The tunnels are checked again.
-            requests.needed_by.take_if(|_| matches!(key, Key::Crl(_)));
+            requests.needed_by = None;
             requests.reset_at = Some(now);
             requests.next = now;
             requests.backoff = PAUSE;
@@ -171,6 +177,22 @@ impl Sources {
             requests.is_demanded |= requests.started_at.is_some();
             requests.failure.iter_mut().for_each(|failure| failure.skipped_until = None);
         }
+    }
+
+    /// Records whether any responder has given a status for the certificate `link`.
+    pub fn on_question(&mut self, link: &PathLink, is_answered: bool, now: Instant) {
+        self.unanswered.retain(|other, until| other != link && *until > now);
+        if is_answered {
+            self.rows.values_mut().for_each(|row| _ = row.requests.needed_by.take_if(|it| it == link));
+        } else if self.unanswered.len() < UNANSWERED_MAX {
+            self.unanswered.insert(link.clone(), now + UNANSWERED_MEMORY[0]);
+        }
+    }
+
+    /// Returns whether a tunnel or a recent login has a certificate of `ca` without a status.
+    pub fn lacks_status(&self, ca: IssuerId) -> bool {
+        let now = Instant::now();
+        self.unanswered.iter().any(|(link, until)| link.issuer == ca && *until > now)
     }
 
     /// Returns the learned CRL URLs that have no CRL, and that nothing needs now.

@@ -92,6 +92,9 @@ async fn responder_of_other_certificates_hides_no_failure() {
             OcspStatus { is_revoked: false, this_update: 0, next_update: 1, has_configured_signer: false };
         record(&updater.shared, &second, Some(good));
         assert!(updater.health().contains(UNAVAILABLE), "{own}: another certificate has a status");
+        let later = Instant::now() + Duration::from_secs(601);
+        updater.shared.sources.lock().on_question(&second, true, later);
+        assert_eq!(updater.health(), "", "{own}: the first certificate is no longer asked about");
     }
 }
 
