@@ -80,6 +80,7 @@ impl GatewaySource {
                     source.changes(flat, next, key).into_iter().map(|it| it.key).collect();
                 for change in changes.iter_mut().filter(|it| lacks_origin(it) && changed.contains(&it.key)) {
                     change.added = Some(api::ConfigOrigin { revision, or_earlier: false });
+                    change.undoes = change.undoes.or(is_order(change).then_some(revision));
                 }
             }
             revision -= 1;
@@ -161,12 +162,18 @@ fn returns_to(change: &api::ConfigChange, earlier: Option<&String>) -> bool {
     let [old, new, before] = [change.old.as_ref(), change.new.as_ref(), earlier].map(|value| {
         // Within a string, a quotation mark is escaped.
         let items = value.into_iter().flat_map(|it| it.split(", \""));
-        HashSet::<&str>::from_iter(items.map(|it| it.trim_matches(['[', ']', '"'])))
+        HashSet::<&str>::from_iter(items.map(|it| content_of(it.trim_matches(['[', ']', '"']))))
     });
     let adds_again = new.difference(&old).any(|it| before.contains(it));
     let drops_addition =
         old.len() > 1 && earlier.is_some() && old.difference(&new).any(|it| !before.contains(it));
     earlier == change.new.as_ref() || adds_again || drops_addition
+}
+
+/// Returns the fingerprint of a file, which an export may have renamed, or else the whole item.
+fn content_of(item: &str) -> &str {
+    let content = item.rsplit_once("\" <").map(|(_, content)| content);
+    content.filter(|it| !["fetched>", "absent>"].contains(it)).unwrap_or(item)
 }
 
 /// Returns the names that both lists have, in the old and in the new order, from the first that has moved to the last.
@@ -239,9 +246,25 @@ mod tests {
     }
 
     #[test]
+    fn order_that_a_revision_has_set_is_undone() {
+        let key = Secret::from_slice(b"key");
+        let of = |names: &str| {
+            let toml = names.chars().map(|name| format!("[connections.{name}]\ndpd = 1\n")).collect();
+            GatewaySource { toml, ..GatewaySource::default() }
+        };
+        for (older, expected) in [("ab", Some(2)), ("b", None)] {
+            let mut changes = of("ba").diff(&of("ab"), &key);
+            of("ba").trace_origins(2, &[of(older)], &mut changes, &key);
+            assert_eq!(Vec::from_iter(changes.iter().map(|it| it.undoes)), [expected], "{older}");
+        }
+    }
+
+    #[test]
     fn list_returns_to_an_earlier_state_item_by_item() {
         for (earlier, old, new, expected) in [
             (r#"["a", "m"]"#, r#"["a"]"#, r#"["a", "m", "b"]"#, true),
+            (r#""/etc/psk" <01>"#, r#""files/psk" <02>"#, r#""files/psk" <01>"#, true),
+            (r#""http://a" <fetched>"#, r#""b.crl" <02>"#, r#""http://c" <fetched>"#, false),
             (r#""m""#, r#""a""#, r#"["a", "m"]"#, true),
             (r#"["a"]"#, r#"["a", "c"]"#, r#"["a", "b"]"#, true),
             (r#"["a", "m"]"#, r#"["a"]"#, r#"["a", "b"]"#, false),

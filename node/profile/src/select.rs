@@ -194,7 +194,10 @@ fn fit<'a>(
     } else if !matches!(connection.remote_auth, Auth::Eap | Auth::Radius(_)) || connection.uses_psk() {
         return Err("its users need a certificate or a key, and so a profile each");
     } else {
-        let patterns = connection.remote_id.0.iter().map(|pattern| pattern.0.as_str());
+        // In a list, an exact identity is that of one user.
+        let all = &connection.remote_id.0;
+        let patterns =
+            all.iter().map(|pattern| pattern.0.as_str()).filter(|it| it.contains('*') || all.len() == 1);
         let mut ids =
             ["*"].into_iter().chain(patterns).map(|it| Identity::parse(&it.replace('*', SHARED_IDENTITY)));
         let id = ids.find(|id| connection.remote_id.matches(gateway.matching, id));

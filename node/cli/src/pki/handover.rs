@@ -68,8 +68,12 @@ pub fn around_apply<T>(
 ) -> Result<T, UserError> {
     dirs.others.iter().for_each(|dir| exchange_or_warn(dir, context));
     let Some(issuer) = dirs.issuer else { return apply() };
-    let (dir, known) = (dirs.of_key, list(None, false, context)?);
+    let dir = dirs.of_key;
     let has_records = dir.as_ref().is_some_and(|dir| files::exists(&dir.join(RECORDS)));
+    // This keeps `pki issue` out of the directory.
+    let locked = dir.as_deref().filter(|dir| has_records || Directory::has_ca(dir));
+    let _lock: Option<File> = locked.map(directory::lock).transpose()?;
+    let known = list(None, false, context)?;
     if !has_records && known.issuer.as_ref() != Some(&issuer) {
         context.out.warn(&format!(
             "note: the authority has no {RECORDS} beside its key, so the cluster cannot revoke earlier certificates; \
@@ -78,9 +82,6 @@ pub fn around_apply<T>(
     }
     let Some(dir) = dir.as_deref() else { return apply() };
     warn_of_earlier_cluster(dir, &known, context);
-    // This keeps `pki issue` out of the directory.
-    let _lock: Option<File> =
-        (has_records || Directory::has_ca(dir)).then(|| directory::lock(dir)).transpose()?;
     let records = directory::records(dir)?;
     Missed::find(&records, &known)?.warn(dir, context);
     // This revision may drop the CRL, so no revocation is held back.

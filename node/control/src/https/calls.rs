@@ -25,6 +25,8 @@ use crate::{Audit, Backend, Call, Caller, ControlResult, Privilege, Row, call, l
 
 /// Maximum size in bytes of the arguments of a call that a viewer may make.
 const QUERY_LEN_MAX: usize = 64 << 10;
+/// The same for the calls about users. The largest import takes half of it, with indentation.
+const USERS_LEN_MAX: usize = 16 << 20;
 /// Time for a client to send the body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of IKE SAs in the response of `/v1/sas`, which is built in memory.
@@ -133,7 +135,11 @@ async fn execute(
     body: Body,
     slot: Slot,
 ) -> ControlResult<Vec<u8>> {
-    let limit = if row.privilege == Privilege::Viewer { QUERY_LEN_MAX } else { REQUEST_LEN_MAX };
+    let limit = match row.privilege {
+        Privilege::Viewer => QUERY_LEN_MAX,
+        _ if row.path().starts_with("user/") => USERS_LEN_MAX,
+        _ => REQUEST_LEN_MAX,
+    };
     let body = timeout(BODY_TIMEOUT, axum::body::to_bytes(body, limit)).await.ok().and_then(Result::ok);
     let body =
         body.ok_or_else(|| UserError::usage(format!("the request is incomplete, or exceeds {limit} bytes")))?;

@@ -85,12 +85,15 @@ impl Unrecorded {
     }
 }
 
-/// Returns whether the cluster has the key or valid records of a CA whose directory has never been compared with it.
+/// Returns whether the cluster has the key of a CA, or valid records of a trusted one, whose directory has never been compared with it.
 pub fn is_uncompared(state: &State, gateway: &Gateway) -> bool {
     let now_s = u64::try_from(local_time_s()).unwrap_or(0);
     let valid = state.certificates().iter().filter(|it| it.revoked_at.is_none() && it.expires_at >= now_s);
-    let mut cas = gateway.issuing_ca.iter().map(|ca| ca.id.0).chain(valid.map(|it| it.issuer));
-    cas.any(|ca| !state.compared_cas().contains(&ca))
+    let mut cas = BTreeSet::from_iter(valid.map(|it| it.issuer));
+    let stores = gateway.connections.iter().filter_map(|it| it.remote_auth.trust_store());
+    let trusted = stores.flat_map(|store| store.certificates()).map(|it| IssuerId::of(it).0);
+    let in_use = trusted.filter(|ca| cas.remove(ca));
+    gateway.issuing_ca.iter().map(|ca| ca.id.0).chain(in_use).any(|ca| !state.compared_cas().contains(&ca))
 }
 
 /// Returns the names that have a valid certificate, with the serial numbers of their others that only a CRL revokes.
