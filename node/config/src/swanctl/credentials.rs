@@ -303,21 +303,23 @@ impl CredentialDirs {
         let authorities = self.certificates_in(&self.authorities());
         let now_s = crate::crl_cache::local_time_s();
         // A valid root ends the chain before an expired certificate of the same CA from an older root extends it.
-        // Of several valid certificates of an intermediate, the one that lasts longest is taken.
-        let rank = |it: &&Certificate| {
-            (!(it.valid.0..=it.valid.1).contains(&now_s), it.is_self_issued(), Reverse(it.valid.1))
-        };
+        let rank = |it: &Certificate| (!(it.valid.0..=it.valid.1).contains(&now_s), it.is_self_issued());
         while chain.len() < CHAIN_MAX
             && let Some(last) = chain.last()
             && let Some(next) = authorities
                 .iter()
                 .filter(|it| it.subject == last.issuer && !chain.contains(it))
-                .min_by_key(rank)
+                .min_by_key(|it| (!last.is_issued_by(it), rank(it)))
             && !next.is_self_issued()
             // Clients may trust that CA itself.
             && (chain.len() == 1 || next.valid.1 >= now_s)
         {
-            chain.push(next.clone());
+            // A renewal has the same key and the same issuer.
+            let is_renewal = |it: &&Certificate| {
+                IssuerId::of(it) == IssuerId::of(next) && it.issuer == next.issuer && rank(it) == rank(next)
+            };
+            let longest = authorities.iter().filter(is_renewal).min_by_key(|it| Reverse(it.valid.1));
+            chain.push(longest.unwrap_or(next).clone());
         }
         // A root is not sent, but replaces a cross-certificate of its CA once that has expired.
         let ids = Vec::from_iter(chain.iter().skip(1).map(IssuerId::of));

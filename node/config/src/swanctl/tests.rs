@@ -247,6 +247,12 @@ secrets {
     let intermediate = &beside_ending.connections[0].credential().unwrap().chain[1];
     assert!(intermediate.valid.1 > end.unix_timestamp(), "the renewed intermediate is taken");
 
+    let rekeyed =
+        root.intermediate("issuing", |it| it.not_after = rcgen::date_time_ymd(4_500, 1, 1)).certificate;
+    let beside_rekeyed = loaded(&[&files[..], &[("x509ca/a-first.pem", &rekeyed)]].concat()).gateway.unwrap();
+    let chain = &beside_rekeyed.connections[0].credential().unwrap().chain;
+    assert!(chain[0].is_issued_by(&chain[1]), "an intermediate with a new key is not taken");
+
     let without_key = diagnose(&loaded(&files[..5]));
     let expected = "3:15 file: no private key matches x509/gw.pem".to_owned();
     assert!(without_key.contains(&expected), "{without_key:?}");
