@@ -68,6 +68,9 @@ pub struct ConfigDiff {
     /// The peers that lose their connections, and the changes in the validation of certificates.
     #[serde(default)]
     pub notices: Vec<String>,
+    /// The files whose certificates another file has renewed. Without `exact`, the renewals stay in force.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub older_certificates: Vec<String>,
 }
 
 /// The effect of a change on established tunnels. A tunnel is an IKE SA with its Child SAs.

@@ -28,6 +28,8 @@ use super::{Context, config_files};
 /// confirm the largest configuration.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
+const OLDER_CERTIFICATE: &str = "older-certificate";
+
 /// Changes that `apply` and `rollback` list in their text output.
 const CHANGES_LISTED_MAX: usize = 100;
 
@@ -57,6 +59,9 @@ pub enum ConfigCommand {
         /// Like --base, but exit with 1
         #[arg(long, value_name = "REV")]
         if_revision: Option<u64>,
+        /// Proceed despite the named risk: older-certificate installs the file's certificate although it has been renewed
+        #[arg(long, value_name = "NAME", value_parser = [OLDER_CERTIFICATE], hide_possible_values = true)]
+        accept_risk: Vec<String>,
     },
     /// Edit the current configuration with $VISUAL or $EDITOR; exit with 6 if it changes meanwhile
     Edit {
@@ -98,15 +103,13 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
             let diff = context.slow_call(diff_call(&source), CHANGE_TIMEOUT)?;
             context.finish(&diff, diff_text, |diff| change_rows(&diff.changes))
         }
-        ConfigCommand::Apply { file, comment, base, if_revision } => {
+        ConfigCommand::Apply { file, comment, base, if_revision, accept_risk } => {
             let (source, ca_dirs) = load(&file, context)?;
-            if base.or(if_revision).is_none() && context.has_terminal() && context.out.format == Format::Table
-            {
-                confirm_if_outdated(&source, context)?;
+            let (if_revision, mut exact) = (base.or(if_revision), !accept_risk.is_empty());
+            if if_revision.is_none() && context.has_terminal() && context.out.format == Format::Table {
+                exact = confirm_if_outdated(&source, exact, context)?;
             }
-            let if_revision = base.or(if_revision);
-            let call = call::ConfigApply { source: source.into(), comment, if_revision, exact: false };
-            let apply = || context.slow_call(call, CHANGE_TIMEOUT);
+            let apply = || send(&source, comment, (if_revision, exact), context);
             match handover::around_apply(ca_dirs, context, apply) {
                 Err(error) if base.is_some() => Err(base_error(error)),
                 result => print_applied(&result?, context),
@@ -128,8 +131,15 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
 }
 
 /// Asks before a file that may be outdated undoes a later revision, or discards settings so that anyone gains access.
-fn confirm_if_outdated(source: &GatewaySource, context: &Context) -> Result<(), UserError> {
-    let diff = context.slow_call(diff_call(source), CHANGE_TIMEOUT)?;
+/// Returns whether to install its certificates although they have been renewed, as `exact` says without a question.
+fn confirm_if_outdated(source: &GatewaySource, exact: bool, context: &Context) -> Result<bool, UserError> {
+    let diff = preview(source, exact, context)?;
+    let older = diff.older_certificates.join(", ");
+    if !older.is_empty()
+        && asks(&format!("The certificate in force has renewed {older}. Go back to {older}? [y/N]"))?
+    {
+        return confirm_if_outdated(source, true, context);
+    }
     let widens = discards_settings(&diff.changes) && diff.access.iter().any(|it| !it.gains.is_empty());
     let is_old = |it: &ConfigChange| it.new.is_none() && it.added.as_ref().is_some_and(|it| it.or_earlier);
     let harm = match diff.changes.iter().filter_map(|change| change.undoes).min() {
@@ -138,11 +148,10 @@ fn confirm_if_outdated(source: &GatewaySource, context: &Context) -> Result<(), 
         None if diff.changes.iter().any(is_old) => {
             "removes settings that are older than the stored revisions".to_owned()
         }
-        None => return Ok(()),
+        None => return Ok(exact),
     };
     let question = format!("{}This {harm}. Apply it? [y/N]", diff_text(&diff));
-    let is_yes = |answer: &str| Ok(matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes"));
-    if Questions::new(Some(&mut std::io::stdin().lock())).offer(&question, is_yes)? != Some(true) {
+    if !asks(&question)? {
         return Err(UserError::new(Exit::Dangerous, "nothing was changed")
             .hint("pontoon config edit   (starts from the revision in force)"));
     }
@@ -151,7 +160,21 @@ fn confirm_if_outdated(source: &GatewaySource, context: &Context) -> Result<(), 
     if current != diff.revision {
         return Err(base_error(revision_conflict(current, diff.revision)));
     }
-    Ok(())
+    Ok(exact)
+}
+
+fn asks(question: &str) -> Result<bool, UserError> {
+    let is_yes = |answer: &str| Ok(matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes"));
+    Ok(Questions::new(Some(&mut std::io::stdin().lock())).offer(question, is_yes)? == Some(true))
+}
+
+/// Returns what applying `source` would change.
+pub fn preview(source: &GatewaySource, exact: bool, context: &Context) -> Result<ConfigDiff, UserError> {
+    match context.slow_call(call::ConfigDiff { exact, ..diff_call(source) }, CHANGE_TIMEOUT) {
+        // A daemon of an older release does not know the argument.
+        Err(error) if exact && is_unknown_request(&error) => preview(source, false, context),
+        diff => diff,
+    }
 }
 
 pub fn diff_call(source: &GatewaySource) -> call::ConfigDiff {
@@ -165,13 +188,24 @@ pub fn apply_exact(
     base: u64,
     context: &Context,
 ) -> Result<ConfigApplied, UserError> {
-    let apply = |exact| {
-        let (source, comment) = (source.clone().into(), comment.clone());
-        context
-            .slow_call(call::ConfigApply { source, comment, if_revision: Some(base), exact }, CHANGE_TIMEOUT)
-    };
-    // A daemon of an older release does not know the argument, and applies every source as it is.
-    apply(true).or_else(|error| if is_unknown_request(&error) { apply(false) } else { Err(error) })
+    send(source, comment, (Some(base), true), context)
+}
+
+fn send(
+    source: &GatewaySource,
+    comment: Option<String>,
+    (if_revision, exact): (Option<u64>, bool),
+    context: &Context,
+) -> Result<ConfigApplied, UserError> {
+    let call =
+        call::ConfigApply { source: source.clone().into(), comment: comment.clone(), if_revision, exact };
+    match context.slow_call(call, CHANGE_TIMEOUT) {
+        // A daemon of an older release does not know the argument, and applies every source as it is.
+        Err(error) if exact && is_unknown_request(&error) => {
+            send(source, comment, (if_revision, false), context)
+        }
+        applied => applied,
+    }
 }
 
 pub fn print_applied(applied: &ConfigApplied, context: &Context) -> Result<Exit, UserError> {

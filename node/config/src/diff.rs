@@ -74,6 +74,9 @@ impl GatewaySource {
             for change in changes.iter_mut().filter(|it| returns_to(it, flat.values.get(&it.key))) {
                 change.undoes.get_or_insert(revision);
             }
+            for change in changes.iter_mut().filter(|it| is_order(it) && has_order(&flat, it)) {
+                change.undoes.get_or_insert(revision);
+            }
             if changes.iter().any(lacks_origin) {
                 let next = newer.replace(flat.clone()).unwrap_or_else(|| self.flattened(key));
                 let changed: HashSet<_> =
@@ -168,6 +171,13 @@ fn returns_to(change: &api::ConfigChange, earlier: Option<&String>) -> bool {
     let drops_addition =
         old.len() > 1 && earlier.is_some() && old.difference(&new).any(|it| !before.contains(it));
     earlier == change.new.as_ref() || adds_again || drops_addition
+}
+
+/// Returns whether `earlier` has the tables that a change of order shows, in the new order.
+fn has_order(earlier: &Flat, change: &api::ConfigChange) -> bool {
+    let names = change.key.strip_suffix(ORDER_SUFFIX).and_then(|section| earlier.orders.get(section));
+    let mut names = names.into_iter().flatten();
+    change.new.iter().flat_map(|it| it.split(", ")).all(|wanted| names.any(|name| name == wanted))
 }
 
 /// Returns the fingerprint of a file, which an export may have renamed, or else the whole item.

@@ -1,84 +1,58 @@
 //! Replaces the gateway's certificate and key in a stored revision. Its text, its dialect and all other files stay.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use crypto::Secret;
 use crypto::certificate::{Certificate, Credential, name_text};
-use crypto::hash::sha256;
-use ipsec::policy::{Connection, Dialect, Identity};
+use ipsec::policy::{Connection, Identity};
 use node_api::error::UserError;
 
 use crate::diagnostic::Code;
 use crate::model::{Table, Value};
-use crate::source::{REPLACED_MARKER, referenced_files};
+use crate::provenance::chain_of;
+use crate::source::referenced_files;
 use crate::{Diagnostic, GatewaySource, compile_committed, rejection_error};
 
-/// The most replaced certificates that a revision remembers.
-const REPLACED_MAX: usize = 1_024;
-
-type Fingerprint = [u8; 8];
+/// A certificate's file that has given way to the certificate in force.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Kept {
+    pub file: String,
+    /// Whether `config certificate` or `config edit` has installed that one, and not another file.
+    pub is_installed: bool,
+}
 
 impl GatewaySource {
-    /// Takes over the replaced certificates that `previous` remembers. A change that `bypasses_file`, as `config certificate` and
-    /// `config edit` do, adds those that it replaces, because the administrator's file still has them.
-    pub fn note_replaced(&mut self, previous: &GatewaySource, bypasses_file: bool) {
-        let own = if bypasses_file { previous.own_fingerprints() } else { Vec::new() };
-        let all = [previous.replaced(), own, self.replaced()].concat();
-        let mut seen = BTreeSet::from_iter(self.own_fingerprints());
-        self.set_replaced(Vec::from_iter(all.into_iter().filter(|it| seen.insert(*it))));
-    }
-
-    /// Oldest first.
-    fn replaced(&self) -> Vec<Fingerprint> {
-        self.files.get(REPLACED_MARKER).map_or(Vec::new(), |it| it.as_bytes().as_chunks().0.to_vec())
-    }
-
-    fn set_replaced(&mut self, all: Vec<Fingerprint>) {
-        self.files.remove(REPLACED_MARKER);
-        if !all.is_empty() && self.dialect() >= Dialect::V6 {
-            let newest = &all[all.len().saturating_sub(REPLACED_MAX)..];
-            self.files.insert(REPLACED_MARKER.to_owned(), Secret::from(newest.concat()));
-        }
-    }
-
-    fn own_fingerprints(&self) -> Vec<Fingerprint> {
-        let (model, _) = Table::parse(&self.toml);
-        let files = credential_files(&model).into_keys().filter_map(|[chain, _]| self.files.get(chain));
-        files.filter_map(leaf).map(|it| fingerprint(&it)).collect()
-    }
-
     /// Puts the certificates and keys of the revision in force in place of those that they have replaced. `history` begins with
     /// that revision, and goes back. If earlier revisions were dropped, `dropped_before_s` is the Unix time of its oldest.
-    /// Returns the names of the certificates' files. Fails if the renewal of one does not fit this source.
+    /// Fails if the renewal of one does not fit this source.
     pub fn keep_renewed(
         &mut self,
         history: &[GatewaySource],
         dropped_before_s: Option<i64>,
-    ) -> Result<Vec<String>, UserError> {
+    ) -> Result<Vec<Kept>, UserError> {
         let Some(current) = history.first() else { return Ok(Vec::new()) };
-        let (remembered, now_s) = (current.replaced(), crate::crl_cache::local_time_s());
-        let has = |revision: &GatewaySource, wanted: &Certificate| {
-            revision.files.values().any(|file| leaf(file).as_ref() == Some(wanted))
+        let now_s = crate::crl_cache::local_time_s();
+        let age = |is_wanted: &dyn Fn(&[Certificate]) -> bool| {
+            history.iter().rposition(|it| it.files.values().filter_map(chain_of).any(|it| is_wanted(&it)))
         };
-        let age = |wanted: &Certificate| history.iter().rposition(|it| has(it, wanted));
-        let is_known = |it: &Certificate| remembered.contains(&fingerprint(it)) || age(it).is_some();
-        let was_replaced = |old: &Certificate, new: &Certificate| {
+        let leaf_age = |wanted: &Certificate| age(&|it| it[0] == *wanted);
+        let is_known = |it: &Certificate| current.has_replaced(it) || leaf_age(it).is_some();
+        let was_replaced = |old_chain: &[Certificate], new_chain: &[Certificate]| {
+            let (old, new, is_installed) = (&old_chain[0], &new_chain[0], current.is_installed(new_chain));
             let is_same_ca = operator(old) == operator(new);
-            match history.iter().position(|it| has(it, old)) {
+            if new.valid.1 < now_s && now_s <= old.valid.1 {
                 // A valid certificate ends the outage that an expired one causes.
-                _ if new.valid.1 < now_s && now_s <= old.valid.1 => false,
-                _ if remembered.contains(&fingerprint(old)) => true,
-                // A file that has changed the CA can change it back. An earlier release has not noted whether it was a file.
-                Some(last) => {
-                    age(old) > age(new)
-                        && (is_same_ca || history[last.saturating_sub(1)].dialect() < Dialect::V6)
-                }
-                // It may have been replaced long ago, or before the cluster was rebuilt.
-                None => {
-                    let may_be_dropped = dropped_before_s.is_some_and(|at| old.valid.0 < at);
-                    old.valid.0 < new.valid.0 && (may_be_dropped || is_same_ca && old.valid.1 <= new.valid.1)
-                }
+                false
+            } else if old == new {
+                is_installed && age(&|it| it == old_chain) > age(&|it| it == new_chain)
+            } else if is_known(old) {
+                // A file that has changed the CA can change it back.
+                (is_installed || is_same_ca) && leaf_age(old).is_none_or(|age| Some(age) > leaf_age(new))
+            } else {
+                // It may have been replaced before the cluster was rebuilt, or long ago by an earlier release.
+                let may_be_dropped = is_installed && dropped_before_s.is_some_and(|at| old.valid.0 < at);
+                old.valid.0 < new.valid.0 && (may_be_dropped || is_same_ca && old.valid.1 <= new.valid.1)
             }
         };
         let (text, mut kept) = (self.toml.clone(), Vec::new());
@@ -86,17 +60,17 @@ impl GatewaySource {
         let mut in_force = Vec::new();
         for (files, names) in credential_files(&current_model) {
             if let [Some(chain), Some(key)] = files.map(|name| current.files.get(name)) {
-                in_force.extend(leaf(chain).map(|leaf| (leaf, chain, key, names)));
+                in_force.extend(chain_of(chain).map(|parsed| (parsed, chain, key, names)));
             }
         }
         let named = credential_files(&model);
         let is_gone = |name: &&str| !named.values().any(|names| names.contains(name));
-        let leaves = Vec::from_iter(named.iter().filter_map(|([chain_file, _], connections)| {
-            Some((*chain_file, leaf(self.files.get(*chain_file)?)?, connections))
+        let chains = Vec::from_iter(named.iter().filter_map(|([chain_file, _], connections)| {
+            Some((*chain_file, chain_of(self.files.get(*chain_file)?)?, connections))
         }));
-        for (chain_file, applied, connections) in &leaves {
+        for (chain_file, applied, connections) in &chains {
             // One certificate may be named in several ways.
-            let same = leaves.iter().filter(|(_, leaf, _)| leaf == applied);
+            let same = chains.iter().filter(|(_, chain, _)| chain[0] == applied[0]);
             let sharing = Vec::from_iter(same.flat_map(|(.., names)| names.iter()));
             let of = |is_meant: &dyn Fn(&&str) -> bool| {
                 Vec::from_iter(in_force.iter().filter(|(.., names)| names.iter().any(is_meant)))
@@ -104,31 +78,25 @@ impl GatewaySource {
             // The connection may have been renamed. Then its identity selects the certificate.
             let choices = [of(&|it| connections.contains(it)), of(&|it| sharing.contains(&it)), of(&is_gone)];
             let candidates = choices.into_iter().find(|it| !it.is_empty()).unwrap_or_default();
-            if candidates.iter().any(|(leaf, ..)| leaf == applied) {
+            if candidates.iter().any(|(chain, ..)| chain == applied) {
                 continue;
             }
-            let is_renewal = |leaf: &Certificate| {
-                Identity::all_of(applied).iter().any(|id| id.is_named_by(leaf)) && was_replaced(applied, leaf)
+            let is_renewal = |chain: &[Certificate]| {
+                Identity::all_of(&applied[0]).iter().any(|id| id.is_named_by(&chain[0]))
+                    && was_replaced(applied, chain)
             };
-            let renewals = candidates.into_iter().filter(|(leaf, ..)| is_renewal(leaf));
-            let attempts = renewals.map(|(_, chain, key, names)| {
+            let renewals = candidates.into_iter().filter(|(chain, ..)| is_renewal(chain));
+            let attempts = renewals.map(|(parsed, chain, key, names)| {
                 let name = connections.iter().find(|it| names.contains(it)).unwrap_or(&connections[0]);
-                self.substituted([chain, key], Some(name), true)
+                Ok((self.substituted([chain, key], Some(name), true)?, current.is_installed(parsed)))
             });
             // Without the history, a certificate that fits where the other does not is no predecessor.
-            let renewed = attempts.reduce(Result::or).filter(|it| it.is_ok() || is_known(applied));
+            let renewed = attempts.reduce(Result::or).filter(|it| it.is_ok() || is_known(&applied[0]));
             let Some(renewed) = renewed else { continue };
-            *self = renewed.map_err(|error| {
-                UserError::usage(format!(
-                    "{chain_file} has been renewed, and the renewal does not fit; nothing was changed"
-                ))
-                .why(error.why.map_or(error.what.clone(), |why| format!("{}\n{why}", error.what)))
-                .hint(
-                    "pontoon config edit   (starts from the revision in force, and accepts any certificate)",
-                )
-            })?;
-            self.set_replaced([self.replaced(), vec![fingerprint(applied)]].concat());
-            kept.push((*chain_file).to_owned());
+            let (renewed, is_installed) = renewed.map_err(|error| misfit(chain_file, error))?;
+            *self = renewed;
+            self.note_replaced(&applied[0]);
+            kept.push(Kept { file: (*chain_file).to_owned(), is_installed });
         }
         Ok(kept)
     }
@@ -219,8 +187,11 @@ fn leaf(file: &Secret) -> Option<Certificate> {
     Certificate::from_pem(file.as_bytes()).ok()?.into_iter().next()
 }
 
-fn fingerprint(certificate: &Certificate) -> Fingerprint {
-    sha256(&[certificate.as_der()]).as_chunks().0[0]
+fn misfit(file: &str, error: UserError) -> UserError {
+    UserError::usage(format!("{file} has been renewed, and the renewal does not fit; nothing was changed"))
+        .why(error.why.map_or(error.what.clone(), |why| format!("{}\n{why}", error.what)))
+        .hint("pontoon config edit   (starts from the revision in force)")
+        .hint("pontoon config apply FILE --accept-risk older-certificate")
 }
 
 /// Returns the organization in the name of the issuer, or else the whole name. A public CA alternates between intermediates.
@@ -230,7 +201,7 @@ fn operator(certificate: &Certificate) -> String {
 }
 
 /// Returns each pair of `local.cert` and `local.key`, with the connections that name it.
-fn credential_files<'t>(model: &'t Table<'_>) -> BTreeMap<[&'t str; 2], Vec<&'t str>> {
+pub(crate) fn credential_files<'t>(model: &'t Table<'_>) -> BTreeMap<[&'t str; 2], Vec<&'t str>> {
     let mut found = BTreeMap::<_, Vec<_>>::new();
     for (name, value) in model.table("connections").into_iter().flat_map(|table| &table.0) {
         let Value::Table(connection) = &value.value else { continue };
@@ -245,6 +216,8 @@ fn credential_files<'t>(model: &'t Table<'_>) -> BTreeMap<[&'t str; 2], Vec<&'t 
 
 #[cfg(test)]
 mod tests {
+    use ipsec::policy::Dialect;
+
     use super::*;
     use crate::gateway_toml::tests::certificates::ca::{Ca, Key};
     use crate::gateway_toml::tests::certificates::with_all_files;
@@ -318,18 +291,21 @@ mod tests {
 
     #[test]
     fn replaced_certificate_is_remembered_beyond_the_history() {
-        let (old, files) =
+        let (mut old, files) =
             (stored(&[["a", "gw.pem", "gw.key"]], "").with_dialect(Dialect::V6), with_all_files("").files);
+        old.files.remove("both.pem");
         let mut current = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
-        current.note_replaced(&old, true);
+        current.note_provenance(&old, true);
         let mut applied = old.clone();
-        assert_eq!(applied.keep_renewed(&[current.clone()], None).unwrap(), ["gw.pem"]);
-        applied.note_replaced(&current, false);
+        assert_eq!(applied.keep_renewed(&[current.clone()], None).unwrap()[0].file, "gw.pem");
+        applied.note_provenance(&current, false);
         assert_eq!(applied, current, "an unchanged file makes no revision");
 
         let mut restored = old.clone();
-        restored.note_replaced(&current, true);
-        assert_eq!(restored.replaced(), current.own_fingerprints());
+        restored.note_provenance(&current, true);
+        let has_replaced =
+            |source: &GatewaySource| restored.has_replaced(&leaf(&source.files["gw.pem"]).unwrap());
+        assert_eq!([has_replaced(&current), has_replaced(&old)], [true, false]);
     }
 
     #[test]
@@ -342,9 +318,35 @@ mod tests {
         let [chain, key] = [own.certificate, own.key].map(|it| Secret::from(it.into_bytes()));
         for bypasses_file in [false, true] {
             let mut current = old.with_certificate(&chain, &key, None).unwrap();
-            current.note_replaced(&old, bypasses_file);
+            current.note_provenance(&old, bypasses_file);
             let kept = old.clone().keep_renewed(&[current, old.clone()], None).unwrap();
             assert_eq!(!kept.is_empty(), bypasses_file);
+        }
+    }
+
+    #[test]
+    fn installed_chain_stays_against_all_its_predecessors() {
+        let public = Ca::root_with("public", |it| {
+            it.distinguished_name.push(rcgen::DnType::OrganizationName, "public")
+        });
+        let [first, second] = [(); 2].map(|()| public.issue("gateway", &["gw.example.org"], Key::P256));
+        let repaired = format!("{}{}", second.certificate, public.certificate);
+        let mut history = vec![stored(&[["a", "gw.pem", "gw.key"]], "").with_dialect(Dialect::V6)];
+        for (chain, key, installs) in [
+            (&first.certificate, &first.key, false),
+            (&second.certificate, &second.key, true),
+            (&repaired, &second.key, true),
+        ] {
+            let [chain, key] = [chain, key].map(|it| Secret::from_slice(it.as_bytes()));
+            let mut next = history[0].with_certificate(&chain, &key, None).unwrap();
+            next.note_provenance(&history[0], installs);
+            history.insert(0, next);
+        }
+        for older in &history[1..] {
+            let mut applied = older.clone();
+            assert!(applied.keep_renewed(&history, None).unwrap()[0].is_installed);
+            applied.note_provenance(&history[0], false);
+            assert_eq!(applied, history[0]);
         }
     }
 
@@ -382,7 +384,7 @@ mod tests {
             beside.keep_renewed(&history, None).unwrap().is_empty(),
             "a further connection is not a renamed one"
         );
-        assert_eq!(applied.keep_renewed(&history, None).unwrap(), ["old.pem"]);
+        assert_eq!(applied.keep_renewed(&history, None).unwrap()[0].file, "old.pem");
         assert_eq!(applied.files["old.pem"], files["gw.pem"]);
     }
 

@@ -9,7 +9,7 @@ use node_api as api;
 use node_api::error::{Exit, UserError};
 use node_api::text::abridged;
 use node_config::crl_files::{self, CrlRemoval, CrlReview};
-use node_config::{GatewaySource, rejection_error};
+use node_config::{GatewaySource, Kept, rejection_error};
 use node_observe::Event;
 use raft_base::blocking::run_blocking;
 use tokio::time::timeout;
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::backend::{Backend, ControlResult};
 use super::radius_restrictions::{self, Support};
 use super::wire::ExportContent;
-use crate::outdated::{gains, keep_renewed, undone};
+use crate::outdated::{gains, keep_renewed, kept_notice, undone};
 use crate::{Handle, call};
 
 pub use crate::outdated::discards_settings;
@@ -158,9 +158,18 @@ impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
             self.config_preview(gateway.clone()).await?;
         conflicts.extend(crls.conflicts);
         notices.extend(crls.notices);
-        notices.extend(kept);
+        notices.extend(kept.iter().map(kept_notice));
+        let older_certificates = kept.into_iter().filter(|it| !it.is_installed).map(|it| it.file).collect();
         let access = self.access_changes(gateway).await?;
-        Ok(api::ConfigDiff { access, revision: previous, changes, impact: Some(impact), conflicts, notices })
+        Ok(api::ConfigDiff {
+            access,
+            revision: previous,
+            changes,
+            impact: Some(impact),
+            conflicts,
+            notices,
+            older_certificates,
+        })
     }
 }
 
@@ -169,18 +178,19 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
         let call::ConfigApply { source, comment, if_revision, exact } = call;
         let caught_up = self.catch_up().await;
         let may_be_outdated = !exact;
-        let (mut source, mut notices) = as_applied(self, source.into(), may_be_outdated).await?;
+        let (mut source, kept) = as_applied(self, source.into(), may_be_outdated).await?;
+        let mut notices = Vec::from_iter(kept.iter().map(kept_notice));
         let change = Change::new(self, source.clone(), CrlRemoval::Allowed).await?;
         caught_up?;
         radius_restrictions::unmark_if_unused(&mut source, &change.gateway);
         source.unmark_unused_path_rules(&change.gateway);
-        // The `config certificate` of 0.4.0 does not send `exact`.
-        let bypasses_file = exact || if_revision.is_some() && source.toml == change.current.toml;
-        let (source, previous) = (change.with_replaced(source, bypasses_file).await?, change.previous);
+        // `config edit` and `config certificate` name the revision from which they start.
+        let installs = exact && if_revision.is_some();
+        let (source, previous) = (change.with_provenance(source, installs).await?, change.previous);
         if let Some(wanted) = if_revision.filter(|wanted| *wanted != previous) {
             return Err(revision_conflict(previous, wanted));
         }
-        if may_be_outdated && discards_settings(&change.changes) {
+        if !installs && discards_settings(&change.changes) {
             notices.extend(undone(&change.changes));
             notices.extend(gains(&self.access_changes(change.gateway.clone()).await?));
         }
@@ -201,10 +211,10 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
         let source = self.config_source(Some(revision))?.source;
         // Only the undo of the last change asks for the certificate that it has replaced.
         let is_undo = self.config_source(None)?.about.revision <= revision.saturating_add(1);
-        let (source, mut notices) =
-            if is_undo { (source, Vec::new()) } else { keep_renewed(self, source).await? };
+        let (source, kept) = if is_undo { (source, Vec::new()) } else { keep_renewed(self, source).await? };
+        let mut notices = Vec::from_iter(kept.iter().map(kept_notice));
         let change = Change::new(self, source.clone(), CrlRemoval::Refused).await?;
-        let source = change.with_replaced(source, false).await?;
+        let source = change.with_provenance(source, false).await?;
         // A revision that came after the check may have revoked a certificate.
         let checked = Some(change.previous);
         let sets_key = |it: &api::ConfigChange| {
@@ -220,12 +230,12 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
     }
 }
 
-/// Returns `source` as `apply` stores it, and notices of how that differs from the file.
+/// Returns `source` as `apply` stores it, and the certificates' files that have given way.
 async fn as_applied<B: ConfigStore>(
     backend: &B,
     source: GatewaySource,
     may_be_outdated: bool,
-) -> ControlResult<(GatewaySource, Vec<String>)> {
+) -> ControlResult<(GatewaySource, Vec<Kept>)> {
     let mut source = with_path_rules(backend, source);
     radius_restrictions::mark(&mut source);
     if may_be_outdated { keep_renewed(backend, source).await } else { Ok((source, Vec::new())) }
@@ -290,15 +300,15 @@ impl Change {
         Ok(Change { previous, current, changes, gateway, crls })
     }
 
-    /// Returns `source` with the note of the certificates that have been replaced.
-    async fn with_replaced(
+    /// Returns `source` with the record of where its certificates came from.
+    async fn with_provenance(
         &self,
         mut source: GatewaySource,
-        bypasses_file: bool,
+        installs: bool,
     ) -> ControlResult<GatewaySource> {
         let current = self.current.clone();
         blocking(move || {
-            source.note_replaced(&current, bypasses_file);
+            source.note_provenance(&current, installs);
             source
         })
         .await

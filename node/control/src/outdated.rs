@@ -3,7 +3,7 @@
 use node_api::ConfigChange;
 use node_api::access::AccessChange;
 use node_api::text::abridged;
-use node_config::GatewaySource;
+use node_config::{GatewaySource, Kept};
 
 use crate::ControlResult;
 use crate::config::{ConfigStore, blocking};
@@ -34,11 +34,18 @@ pub(crate) fn gains(changes: &[AccessChange]) -> Option<String> {
     (!parts.is_empty()).then(|| format!("this widens the access of {}", abridged(&parts, LISTED_MAX, "; ")))
 }
 
-/// Returns `source` with the certificates in force in place of those that they have renewed, and a notice for each.
+pub(crate) fn kept_notice(Kept { file, .. }: &Kept) -> String {
+    format!(
+        "{file} has been replaced by the certificate in force, which stays; to install {file} anyway, apply it with \
+         `--accept-risk older-certificate`"
+    )
+}
+
+/// Returns `source` with the certificates in force in place of those that they have renewed, and the files of those.
 pub(crate) async fn keep_renewed<B: ConfigStore>(
     backend: &B,
     mut source: GatewaySource,
-) -> ControlResult<(GatewaySource, Vec<String>)> {
+) -> ControlResult<(GatewaySource, Vec<Kept>)> {
     let Ok(current) = backend.config_source(None) else { return Ok((source, Vec::new())) };
     if source.named_files().all(|(name, content)| current.source.files.get(name) == Some(content)) {
         return Ok((source, Vec::new()));
@@ -49,11 +56,8 @@ pub(crate) async fn keep_renewed<B: ConfigStore>(
     let dropped_before_s = oldest.and_then(|it| unix_time_s(&it.applied_at));
     let history: Vec<_> = history.into_iter().map(|it| it.source).collect();
     blocking(move || {
-        let notice = |file| format!(
-            "{file} is older than the certificate in force, which stays; to install {file} anyway, use `pontoon config certificate` or `config edit`"
-        );
-        let notices = source.keep_renewed(&history, dropped_before_s)?.into_iter().map(notice).collect();
-        Ok((source, notices))
+        let kept = source.keep_renewed(&history, dropped_before_s)?;
+        Ok((source, kept))
     })
     .await?
 }

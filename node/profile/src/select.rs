@@ -194,10 +194,11 @@ fn fit<'a>(
     } else if !matches!(connection.remote_auth, Auth::Eap | Auth::Radius(_)) || connection.uses_psk() {
         return Err("its users need a certificate or a key, and so a profile each");
     } else {
-        // In a list, an exact identity is that of one user.
+        // In a list, an exact identity is that of one user, unless `eap_id` selects the users.
         let all = &connection.remote_id.0;
+        let is_common = all.len() == 1 || connection.criteria.eap_id.is_some();
         let patterns =
-            all.iter().map(|pattern| pattern.0.as_str()).filter(|it| it.contains('*') || all.len() == 1);
+            all.iter().map(|pattern| pattern.0.as_str()).filter(|it| it.contains('*') || is_common);
         let mut ids =
             ["*"].into_iter().chain(patterns).map(|it| Identity::parse(&it.replace('*', SHARED_IDENTITY)));
         let id = ids.find(|id| connection.remote_id.matches(gateway.matching, id));

@@ -14,7 +14,6 @@ use node_api::error::{Exit, UserError, describe_io_error};
 use node_api::{ConfigApplied, rows};
 use node_config::read_bounded;
 use node_config::source::GatewaySource;
-use node_control::call;
 use node_control::config::revision_conflict;
 use node_pki::files::write_error;
 use serde::Serialize;
@@ -24,7 +23,7 @@ use tokio::signal::unix::SignalKind;
 use super::directory;
 use super::export::{Revision, fetch};
 use crate::Context;
-use crate::config::{CHANGE_TIMEOUT, apply_exact, base_error, diff_call, diff_text, load, print_applied};
+use crate::config::{CHANGE_TIMEOUT, apply_exact, base_error, diff_text, load, preview, print_applied};
 use crate::pki::handover;
 use crate::setup::questions::Questions;
 use crate::signals::StopSignals;
@@ -136,12 +135,7 @@ fn apply(
         }
     };
     if is_terminal {
-        let preview = call::ConfigDiff { exact: true, ..diff_call(&source) };
-        let diff = match context.slow_call(preview, CHANGE_TIMEOUT) {
-            // A daemon of an older release does not know the argument.
-            Err(error) if error.exit == Exit::Usage => context.slow_call(diff_call(&source), CHANGE_TIMEOUT),
-            diff => diff,
-        }?;
+        let diff = preview(&source, true, context)?;
         if diff.revision != base {
             return Err(base_error(revision_conflict(diff.revision, base)));
         }

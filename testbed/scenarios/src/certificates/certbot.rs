@@ -68,8 +68,11 @@ fn issue_and_renew(env: &TestEnv) -> Result {
     let base = &cluster.node(other).json(&["status"])?["config_revision"];
     for command in [format!("apply bob/gateway.toml --base {base}"), format!("rollback $(({base} - 2))")] {
         let output = sh(&format!("pontoon config {command}"))?;
-        ensure!(output.contains("is older than the certificate in force"), "{output}");
+        ensure!(output.contains("has been replaced by the certificate in force"), "{output}");
     }
+    sh("pontoon config apply bob/gateway.toml --accept-risk older-certificate
+        pontoon config export back
+        cmp back/files/gw.pem bob/files/gw.pem")?;
     losses.finish(env, cluster, vec![probe])?;
     expect_same_sas(client, &before)
 }
