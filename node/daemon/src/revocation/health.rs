@@ -117,7 +117,7 @@ impl Authority<'_> {
         let mut working = responders.iter().map(|(_, row)| row).filter(|row| row.requests.failure.is_none());
         // A login asks only the responders of its certificate.
         let has_answer = working.clone().any(|row| row.requests.answered_at.is_some());
-        let lacks_status = sources.lacks_status(IssuerId::of(self.ca));
+        let lacks_status = sources.unanswered(IssuerId::of(self.ca)).next().is_some();
         let failed = responders.iter().filter(|(_, row)| row.requests.failure.is_some());
         let failed = Vec::from_iter(failed.filter(|_| lacks_status || !has_answer));
         let has_responder = !responders.is_empty() && failed.is_empty();

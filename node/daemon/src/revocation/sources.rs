@@ -189,10 +189,13 @@ impl Sources {
         }
     }
 
-    /// Returns whether a tunnel or a recent login has a certificate of `ca` without a status.
-    pub fn lacks_status(&self, ca: IssuerId) -> bool {
+    /// Returns the certificates of `ca` that a tunnel or a recent login has, and that lack a status.
+    pub fn unanswered(&self, ca: IssuerId) -> impl Iterator<Item = &PathLink> {
         let now = Instant::now();
-        self.unanswered.iter().any(|(link, until)| link.issuer == ca && *until > now)
+        self.unanswered
+            .iter()
+            .filter(move |(link, until)| link.issuer == ca && **until > now)
+            .map(|(link, _)| link)
     }
 
     /// Returns the learned CRL URLs that have no CRL, and that nothing needs now.
