@@ -131,6 +131,10 @@ fn removed_user(env: &TestEnv) -> Result {
     exec::require("swanctl")?;
     let (world, node) = gateway(env)?;
     let client = world.start_client(&Settings { passwords: true, ..Settings::default() })?;
+    // The CA has existed before the cluster, so only the administrator knows that it has issued nothing to users.
+    node.wait_health("certificates-uncompared", Some("may lack"), TIMEOUT)?;
+    node.cli_ok(&["pki", "list", "--dir", &env.path("").display().to_string()])?;
+    node.wait_health("certificates-uncompared", None, TIMEOUT)?;
     for (user, connection) in [("laptop", "subject"), ("Carol@tls.org", "tls")] {
         let done = profile(&node, &env.path(connection), (user, "linux"), &["--connection", connection])?;
         client.swanctl(&["--load-all", "--clear", "--noprompt", "--file", text(&done["file"])])?;

@@ -88,7 +88,9 @@ pub fn around_apply<T>(
     let has_sent = to_cluster(&records, &known, context)?;
     // Otherwise this may be one of several directories, or a copy.
     if !has_ca(&known, &issuer) && directory::is_original(dir) {
-        mark_compared(&issuer, &known, context);
+        if mark_compared(&issuer, &known, context) {
+            note_comparison(dir, records.len(), context);
+        }
     }
     // The mark goes first, because the revision may be committed although this command is interrupted or fails.
     let was_marked = files::exists(&dir.join(IN_CLUSTER));
@@ -203,15 +205,19 @@ pub(super) fn complete_comparison(directory: &Directory, known: &ClusterCertific
     if !mark_compared(&issuer, known, context) {
         return;
     }
-    let (path, own) = (directory.path.display(), directory.count_issued());
-    context.out.warn(&match own {
-        0 => format!("warning: {path} has issued nothing; if the CA has another directory, repeat this command with it"),
-        _ => format!("note: the cluster has the {} that {path} has issued; repeat this command for any other copy of it", counted(own as u64, "certificate")),
-    });
+    match directory.count_issued() {
+        0 => context.out.warn(&format!(
+            "warning: {} has issued nothing; if the CA has another directory, repeat this command with it",
+            directory.path.display()
+        )),
+        issued => note_comparison(&directory.path, issued, context),
+    }
     let users = crate::user::all(context).map(|it| it.users).unwrap_or_default();
     let users = BTreeSet::from_iter(users.into_iter().map(|it| it.name.to_ascii_lowercase()));
     let valid = directory.records.iter().filter(|it| it.revoked_at.is_none() && it.expires_at >= now_s());
-    let names = valid.filter(|it| !it.is_gateway).map(|it| it.name.to_ascii_lowercase());
+    let names =
+        valid.filter(|it| !it.is_gateway).flat_map(|it| [&it.name].into_iter().chain(&it.alternative_names));
+    let names = names.map(|name| name.to_ascii_lowercase());
     let names = Vec::from_iter(BTreeSet::from_iter(names.filter(|it| !users.contains(it))));
     if !names.is_empty() {
         context.out.warn(&format!(
@@ -220,6 +226,14 @@ pub(super) fn complete_comparison(directory: &Directory, known: &ClusterCertific
             names.join(", ")
         ));
     }
+}
+
+fn note_comparison(dir: &Path, records: usize, context: &Context) {
+    context.out.warn(&format!(
+        "note: the cluster has {} from {}; if another copy of it has issued any, run `pontoon pki list --dir DIR`",
+        counted(records as u64, "record"),
+        dir.display()
+    ));
 }
 
 /// Returns whether the cluster has noted it only now.
