@@ -144,10 +144,6 @@ pub async fn read(path: &std::path::Path) -> ControlResult<Contents> {
     let unusable =
         |why: String| UserError::usage(format!("cannot use {} for the API", path.display())).why(why);
     let mut bytes = Vec::new();
-    // Opening a pipe would wait for its writer.
-    if tokio::fs::metadata(path).await.is_ok_and(|it| !it.is_file()) {
-        return Err(unusable("it is not a regular file".to_owned()));
-    }
     let read =
         async { tokio::fs::File::open(path).await?.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes).await };
     if read.await.map_err(|error| unusable(describe_io_error(&error)))? as u64 > FILE_LEN_MAX {
