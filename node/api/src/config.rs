@@ -68,7 +68,7 @@ pub struct ConfigDiff {
     /// The peers that lose their connections, and the changes in the validation of certificates.
     #[serde(default)]
     pub notices: Vec<String>,
-    /// The files whose certificates another file has renewed. Without `exact`, the renewals stay in force.
+    /// The files whose certificates have been replaced. Without `exact`, those in force stay.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub older_certificates: Vec<String>,
 }

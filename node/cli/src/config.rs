@@ -77,6 +77,9 @@ pub enum ConfigCommand {
     Rollback {
         /// The revision number, as listed by `config history`
         revision: u64,
+        /// Proceed despite the named risk: older-certificate installs the revision's certificate although it has been renewed
+        #[arg(long, value_name = "NAME", value_parser = [OLDER_CERTIFICATE], hide_possible_values = true)]
+        accept_risk: Vec<String>,
     },
     /// Translate a swanctl.conf or an ipsec.conf to a gateway.toml; needs no daemon
     Import {
@@ -123,8 +126,13 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
             let history = context.call(call::ConfigHistory)?;
             context.finish(&history, history_text, |history| history_rows(&history.revisions))
         }
-        ConfigCommand::Rollback { revision } => {
-            let applied = context.slow_call(call::ConfigRollback { revision }, CHANGE_TIMEOUT)?;
+        ConfigCommand::Rollback { revision, accept_risk } => {
+            let send = |exact| context.slow_call(call::ConfigRollback { revision, exact }, CHANGE_TIMEOUT);
+            let applied = match send(!accept_risk.is_empty()) {
+                // A daemon of an older release does not know the argument, and keeps no certificate.
+                Err(error) if is_unknown_request(&error) => send(false),
+                applied => applied,
+            }?;
             print_applied(&applied, context)
         }
     }
@@ -136,7 +144,7 @@ fn confirm_if_outdated(source: &GatewaySource, exact: bool, context: &Context) -
     let diff = preview(source, exact, context)?;
     let older = diff.older_certificates.join(", ");
     if !older.is_empty()
-        && asks(&format!("The certificate in force has renewed {older}. Go back to {older}? [y/N]"))?
+        && asks(&format!("The certificate in force has replaced {older}. Go back to {older}? [y/N]"))?
     {
         return confirm_if_outdated(source, true, context);
     }

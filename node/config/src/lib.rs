@@ -56,5 +56,4 @@ pub use files::decode as decode_text;
 pub use gateway_toml::{compile, compile_committed, examine, rejection_error};
 pub use node_toml::{Interfaces, Link, LinkAddress, NodeConfig, Steering, Timing};
 pub use reader::nearest;
-pub use renewal::Kept;
 pub use source::{GatewaySource, Loaded, read_bounded, read_text};

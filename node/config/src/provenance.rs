@@ -23,11 +23,10 @@ impl GatewaySource {
     /// Continues the record of `previous`. A change that `installs` has bypassed the file.
     pub fn note_provenance(&mut self, previous: &GatewaySource, installs: bool) {
         let [own, before] = [&*self, previous].map(GatewaySource::chains);
-        let leaves =
-            |chains: &[Vec<Certificate>]| Vec::from_iter(chains.iter().map(|it| fingerprint(&it[..1])));
-        let mut seen = BTreeSet::from_iter(leaves(&own));
+        let mut seen = BTreeSet::from_iter(own.iter().flat_map(|it| fingerprints(it)));
+        let of_previous = before.iter().flat_map(|it| fingerprints(it)).collect();
         let mut replaced =
-            [previous.marked(REPLACED_MARKER), leaves(&before), self.marked(REPLACED_MARKER)].concat();
+            [previous.marked(REPLACED_MARKER), of_previous, self.marked(REPLACED_MARKER)].concat();
         replaced.retain(|it| seen.insert(*it));
         // A rollback has the mark of its own revision.
         let was_marked = self.marked(INSTALLED_MARKER);
@@ -48,13 +47,14 @@ impl GatewaySource {
         self.dialect() < Dialect::V6 || self.marked(INSTALLED_MARKER).contains(&fingerprint(chain))
     }
 
-    /// Returns whether an earlier revision had `leaf`.
-    pub(crate) fn has_replaced(&self, leaf: &Certificate) -> bool {
-        self.marked(REPLACED_MARKER).contains(&fingerprint(std::slice::from_ref(leaf)))
+    /// Returns whether an earlier revision had the leaf of `chain`, and whether it had the whole chain.
+    pub(crate) fn has_replaced(&self, chain: &[Certificate]) -> [bool; 2] {
+        let replaced = self.marked(REPLACED_MARKER);
+        fingerprints(chain).map(|it| replaced.contains(&it))
     }
 
-    pub(crate) fn note_replaced(&mut self, leaf: &Certificate) {
-        let all = [self.marked(REPLACED_MARKER), vec![fingerprint(std::slice::from_ref(leaf))]].concat();
+    pub(crate) fn note_replaced(&mut self, chain: &[Certificate]) {
+        let all = [&self.marked(REPLACED_MARKER)[..], &fingerprints(chain)].concat();
         self.mark(REPLACED_MARKER, &all);
     }
 
@@ -81,6 +81,11 @@ impl GatewaySource {
 /// Returns the certificates of a PEM file, if it has any.
 pub(crate) fn chain_of(file: &Secret) -> Option<Vec<Certificate>> {
     Certificate::from_pem(file.as_bytes()).ok().filter(|it| !it.is_empty())
+}
+
+/// Returns those of the leaf and of the whole chain, which differ even if it has no other certificate.
+fn fingerprints(chain: &[Certificate]) -> [Fingerprint; 2] {
+    [sha256(&[b"leaf", chain[0].as_der()]).as_chunks().0[0], fingerprint(chain)]
 }
 
 fn fingerprint(chain: &[Certificate]) -> Fingerprint {

@@ -14,30 +14,22 @@ use crate::provenance::chain_of;
 use crate::source::referenced_files;
 use crate::{Diagnostic, GatewaySource, compile_committed, rejection_error};
 
-/// A certificate's file that has given way to the certificate in force.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Kept {
-    pub file: String,
-    /// Whether `config certificate` or `config edit` has installed that one, and not another file.
-    pub is_installed: bool,
-}
-
 impl GatewaySource {
     /// Puts the certificates and keys of the revision in force in place of those that they have replaced. `history` begins with
     /// that revision, and goes back. If earlier revisions were dropped, `dropped_before_s` is the Unix time of its oldest.
-    /// Fails if the renewal of one does not fit this source.
+    /// Returns the names of the certificates' files. Fails if the renewal of one does not fit this source.
     pub fn keep_renewed(
         &mut self,
         history: &[GatewaySource],
         dropped_before_s: Option<i64>,
-    ) -> Result<Vec<Kept>, UserError> {
+    ) -> Result<Vec<String>, UserError> {
         let Some(current) = history.first() else { return Ok(Vec::new()) };
         let now_s = crate::crl_cache::local_time_s();
         let age = |is_wanted: &dyn Fn(&[Certificate]) -> bool| {
             history.iter().rposition(|it| it.files.values().filter_map(chain_of).any(|it| is_wanted(&it)))
         };
         let leaf_age = |wanted: &Certificate| age(&|it| it[0] == *wanted);
-        let is_known = |it: &Certificate| current.has_replaced(it) || leaf_age(it).is_some();
+        let is_known = |it: &[Certificate]| current.has_replaced(it)[0] || leaf_age(&it[0]).is_some();
         let was_replaced = |old_chain: &[Certificate], new_chain: &[Certificate]| {
             let (old, new, is_installed) = (&old_chain[0], &new_chain[0], current.is_installed(new_chain));
             let is_same_ca = operator(old) == operator(new);
@@ -45,10 +37,13 @@ impl GatewaySource {
                 // A valid certificate ends the outage that an expired one causes.
                 false
             } else if old == new {
-                is_installed && age(&|it| it == old_chain) > age(&|it| it == new_chain)
-            } else if is_known(old) {
-                // A file that has changed the CA can change it back.
-                (is_installed || is_same_ca) && leaf_age(old).is_none_or(|age| Some(age) > leaf_age(new))
+                let is_earlier = age(&|it| it == old_chain) > age(&|it| it == new_chain);
+                is_installed && (current.has_replaced(old_chain)[1] || is_earlier)
+            } else if is_known(old_chain) {
+                // A file that has changed the CA can change it back. Without a record, only the history tells the order.
+                let is_earlier = leaf_age(old).is_none_or(|age| Some(age) > leaf_age(new));
+                is_installed && current.has_replaced(old_chain)[0]
+                    || (is_installed || is_same_ca) && is_earlier
             } else {
                 // It may have been replaced before the cluster was rebuilt, or long ago by an earlier release.
                 let may_be_dropped = is_installed && dropped_before_s.is_some_and(|at| old.valid.0 < at);
@@ -86,17 +81,16 @@ impl GatewaySource {
                     && was_replaced(applied, chain)
             };
             let renewals = candidates.into_iter().filter(|(chain, ..)| is_renewal(chain));
-            let attempts = renewals.map(|(parsed, chain, key, names)| {
+            let attempts = renewals.map(|(_, chain, key, names)| {
                 let name = connections.iter().find(|it| names.contains(it)).unwrap_or(&connections[0]);
-                Ok((self.substituted([chain, key], Some(name), true)?, current.is_installed(parsed)))
+                self.substituted([chain, key], Some(name), true)
             });
             // Without the history, a certificate that fits where the other does not is no predecessor.
-            let renewed = attempts.reduce(Result::or).filter(|it| it.is_ok() || is_known(&applied[0]));
+            let renewed = attempts.reduce(Result::or).filter(|it| it.is_ok() || is_known(applied));
             let Some(renewed) = renewed else { continue };
-            let (renewed, is_installed) = renewed.map_err(|error| misfit(chain_file, error))?;
-            *self = renewed;
-            self.note_replaced(&applied[0]);
-            kept.push(Kept { file: (*chain_file).to_owned(), is_installed });
+            *self = renewed.map_err(|error| misfit(chain_file, error))?;
+            self.note_replaced(applied);
+            kept.push((*chain_file).to_owned());
         }
         Ok(kept)
     }
@@ -191,7 +185,7 @@ fn misfit(file: &str, error: UserError) -> UserError {
     UserError::usage(format!("{file} has been renewed, and the renewal does not fit; nothing was changed"))
         .why(error.why.map_or(error.what.clone(), |why| format!("{}\n{why}", error.what)))
         .hint("pontoon config edit   (starts from the revision in force)")
-        .hint("pontoon config apply FILE --accept-risk older-certificate")
+        .hint("--accept-risk older-certificate")
 }
 
 /// Returns the organization in the name of the issuer, or else the whole name. A public CA alternates between intermediates.
@@ -297,15 +291,21 @@ mod tests {
         let mut current = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
         current.note_provenance(&old, true);
         let mut applied = old.clone();
-        assert_eq!(applied.keep_renewed(&[current.clone()], None).unwrap()[0].file, "gw.pem");
+        assert_eq!(applied.keep_renewed(&[current.clone()], None).unwrap(), ["gw.pem"]);
         applied.note_provenance(&current, false);
         assert_eq!(applied, current, "an unchanged file makes no revision");
 
         let mut restored = old.clone();
         restored.note_provenance(&current, true);
         let has_replaced =
-            |source: &GatewaySource| restored.has_replaced(&leaf(&source.files["gw.pem"]).unwrap());
+            |source: &GatewaySource| restored.has_replaced(&chain_of(&source.files["gw.pem"]).unwrap())[0];
         assert_eq!([has_replaced(&current), has_replaced(&old)], [true, false]);
+        let history = [restored, current.clone(), old];
+        assert_eq!(
+            current.keep_renewed(&history, None).unwrap(),
+            ["gw.pem"],
+            "an older one that was installed stays"
+        );
     }
 
     #[test]
@@ -342,9 +342,9 @@ mod tests {
             next.note_provenance(&history[0], installs);
             history.insert(0, next);
         }
-        for older in &history[1..] {
+        for (older, stored) in history[1..].iter().flat_map(|it| [(it, 1), (it, history.len())]) {
             let mut applied = older.clone();
-            assert!(applied.keep_renewed(&history, None).unwrap()[0].is_installed);
+            assert_eq!(applied.keep_renewed(&history[..stored], None).unwrap(), ["gw.pem"]);
             applied.note_provenance(&history[0], false);
             assert_eq!(applied, history[0]);
         }
@@ -384,7 +384,7 @@ mod tests {
             beside.keep_renewed(&history, None).unwrap().is_empty(),
             "a further connection is not a renamed one"
         );
-        assert_eq!(applied.keep_renewed(&history, None).unwrap()[0].file, "old.pem");
+        assert_eq!(applied.keep_renewed(&history, None).unwrap(), ["old.pem"]);
         assert_eq!(applied.files["old.pem"], files["gw.pem"]);
     }
 

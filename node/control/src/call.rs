@@ -126,8 +126,12 @@ calls! {
         /// Returns the current revision with its secrets, and records that they have left the daemon.
         ConfigExport -> wire::ExportContent, Admin, audit_offline();
         ConfigHistory -> api::ConfigHistory, Viewer;
-        /// Makes the content of `revision` the newest revision.
-        ConfigRollback { revision: u64 } -> api::ConfigApplied, Admin, audit(revision);
+        /// Makes the content of `revision` the newest revision. `exact` is as for `ConfigApply`.
+        ConfigRollback {
+            revision: u64,
+            #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+            exact: bool,
+        } -> api::ConfigApplied, Admin, audit(revision);
         /// Derives a client profile, and issues its certificate if it needs one. `ca` is in PEM. Without `user`, the
         /// profile is for all users with passwords.
         Profile {

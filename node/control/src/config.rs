@@ -9,7 +9,7 @@ use node_api as api;
 use node_api::error::{Exit, UserError};
 use node_api::text::abridged;
 use node_config::crl_files::{self, CrlRemoval, CrlReview};
-use node_config::{GatewaySource, Kept, rejection_error};
+use node_config::{GatewaySource, rejection_error};
 use node_observe::Event;
 use raft_base::blocking::run_blocking;
 use tokio::time::timeout;
@@ -159,7 +159,6 @@ impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
         conflicts.extend(crls.conflicts);
         notices.extend(crls.notices);
         notices.extend(kept.iter().map(kept_notice));
-        let older_certificates = kept.into_iter().filter(|it| !it.is_installed).map(|it| it.file).collect();
         let access = self.access_changes(gateway).await?;
         Ok(api::ConfigDiff {
             access,
@@ -168,7 +167,7 @@ impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
             impact: Some(impact),
             conflicts,
             notices,
-            older_certificates,
+            older_certificates: kept,
         })
     }
 }
@@ -177,8 +176,8 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
     async fn handle(&self, call: call::ConfigApply) -> ControlResult<api::ConfigApplied> {
         let call::ConfigApply { source, comment, if_revision, exact } = call;
         let caught_up = self.catch_up().await;
-        let may_be_outdated = !exact;
-        let (mut source, kept) = as_applied(self, source.into(), may_be_outdated).await?;
+        let compared = self.config_source(None).map_or(0, |it| it.about.revision);
+        let (mut source, kept) = as_applied(self, source.into(), !exact).await?;
         let mut notices = Vec::from_iter(kept.iter().map(kept_notice));
         let change = Change::new(self, source.clone(), CrlRemoval::Allowed).await?;
         caught_up?;
@@ -187,7 +186,8 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
         // `config edit` and `config certificate` name the revision from which they start.
         let installs = exact && if_revision.is_some();
         let (source, previous) = (change.with_provenance(source, installs).await?, change.previous);
-        if let Some(wanted) = if_revision.filter(|wanted| *wanted != previous) {
+        // A revision that came after `as_applied` may have renewed the certificate.
+        if let Some(wanted) = if_revision.into_iter().chain([compared]).find(|wanted| *wanted != previous) {
             return Err(revision_conflict(previous, wanted));
         }
         if !installs && discards_settings(&change.changes) {
@@ -206,12 +206,13 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
 
 impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
     async fn handle(&self, call: call::ConfigRollback) -> ControlResult<api::ConfigApplied> {
-        let call::ConfigRollback { revision } = call;
+        let call::ConfigRollback { revision, exact } = call;
         self.catch_up().await?;
         let source = self.config_source(Some(revision))?.source;
         // Only the undo of the last change asks for the certificate that it has replaced.
         let is_undo = self.config_source(None)?.about.revision <= revision.saturating_add(1);
-        let (source, kept) = if is_undo { (source, Vec::new()) } else { keep_renewed(self, source).await? };
+        let (source, kept) =
+            if is_undo || exact { (source, Vec::new()) } else { keep_renewed(self, source).await? };
         let mut notices = Vec::from_iter(kept.iter().map(kept_notice));
         let change = Change::new(self, source.clone(), CrlRemoval::Refused).await?;
         let source = change.with_provenance(source, false).await?;
@@ -235,7 +236,7 @@ async fn as_applied<B: ConfigStore>(
     backend: &B,
     source: GatewaySource,
     may_be_outdated: bool,
-) -> ControlResult<(GatewaySource, Vec<Kept>)> {
+) -> ControlResult<(GatewaySource, Vec<String>)> {
     let mut source = with_path_rules(backend, source);
     radius_restrictions::mark(&mut source);
     if may_be_outdated { keep_renewed(backend, source).await } else { Ok((source, Vec::new())) }

@@ -3,7 +3,7 @@
 use node_api::ConfigChange;
 use node_api::access::AccessChange;
 use node_api::text::abridged;
-use node_config::{GatewaySource, Kept};
+use node_config::GatewaySource;
 
 use crate::ControlResult;
 use crate::config::{ConfigStore, blocking};
@@ -34,9 +34,9 @@ pub(crate) fn gains(changes: &[AccessChange]) -> Option<String> {
     (!parts.is_empty()).then(|| format!("this widens the access of {}", abridged(&parts, LISTED_MAX, "; ")))
 }
 
-pub(crate) fn kept_notice(Kept { file, .. }: &Kept) -> String {
+pub(crate) fn kept_notice(file: &String) -> String {
     format!(
-        "{file} has been replaced by the certificate in force, which stays; to install {file} anyway, apply it with \
+        "{file} has been replaced by the certificate in force, which stays; to install {file} anyway, repeat the command with \
          `--accept-risk older-certificate`"
     )
 }
@@ -45,7 +45,7 @@ pub(crate) fn kept_notice(Kept { file, .. }: &Kept) -> String {
 pub(crate) async fn keep_renewed<B: ConfigStore>(
     backend: &B,
     mut source: GatewaySource,
-) -> ControlResult<(GatewaySource, Vec<Kept>)> {
+) -> ControlResult<(GatewaySource, Vec<String>)> {
     let Ok(current) = backend.config_source(None) else { return Ok((source, Vec::new())) };
     if source.named_files().all(|(name, content)| current.source.files.get(name) == Some(content)) {
         return Ok((source, Vec::new()));

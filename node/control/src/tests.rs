@@ -147,7 +147,7 @@ async fn config_is_applied_shown_diffed_and_rolled_back() {
     assert_eq!(keys, ["connections.branch.children.lan.remote_ts"]);
 
     let _ = daemon.call(apply(source(&newer, "another secret of decent length"), Some(1))).await.unwrap();
-    let back = daemon.call(call::ConfigRollback { revision: 1 }).await.unwrap();
+    let back = daemon.call(call::ConfigRollback { revision: 1, exact: false }).await.unwrap();
     assert_eq!(
         (back.revision.revision, back.previous, back.revision.rollback_of, back.changes.len()),
         (3, 2, Some(1), 2)

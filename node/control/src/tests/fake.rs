@@ -48,7 +48,7 @@ impl Backend for Fake {
             Call::Wait { condition, timeout_ms } => route(self, call::Wait { condition, timeout_ms }),
             Call::ConfigShow { revision } => route(self, call::ConfigShow { revision }),
             Call::ConfigDiff { source, exact } => route(self, call::ConfigDiff { source, exact }),
-            Call::ConfigRollback { revision } => route(self, call::ConfigRollback { revision }),
+            Call::ConfigRollback { revision, exact } => route(self, call::ConfigRollback { revision, exact }),
             Call::ConfigApply { source, comment, if_revision, exact } => {
                 route(self, call::ConfigApply { source, comment, if_revision, exact })
             }

@@ -70,9 +70,15 @@ fn issue_and_renew(env: &TestEnv) -> Result {
         let output = sh(&format!("pontoon config {command}"))?;
         ensure!(output.contains("has been replaced by the certificate in force"), "{output}");
     }
-    sh("pontoon config apply bob/gateway.toml --accept-risk older-certificate
-        pontoon config export back
-        cmp back/files/gw.pem bob/files/gw.pem")?;
+    for (command, user) in
+        [("apply bob/gateway.toml".to_owned(), "bob"), (format!("rollback {base}"), "carol")]
+    {
+        sh(&format!(
+            "pontoon config {command} --accept-risk older-certificate
+             pontoon config export now-{user}
+             cmp now-{user}/files/gw.pem {user}/files/gw.pem"
+        ))?;
+    }
     losses.finish(env, cluster, vec![probe])?;
     expect_same_sas(client, &before)
 }
