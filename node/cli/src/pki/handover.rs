@@ -87,10 +87,8 @@ pub fn around_apply<T>(
     // This revision may drop the CRL, so no revocation is held back.
     let has_sent = to_cluster(&records, &known, context)?;
     // Otherwise this may be one of several directories, or a copy.
-    if !has_ca(&known, &issuer) && directory::is_original(dir) {
-        if mark_compared(&issuer, &known, context) {
-            note_comparison(dir, records.len(), context);
-        }
+    if !has_ca(&known, &issuer) && directory::is_original(dir) && mark_compared(&issuer, &known, context) {
+        note_comparison(dir, records.len(), context);
     }
     // The mark goes first, because the revision may be committed although this command is interrupted or fails.
     let was_marked = files::exists(&dir.join(IN_CLUSTER));
