@@ -18,7 +18,7 @@ use node_api::{
 use node_config::GatewaySource;
 use node_control::call;
 use node_control::config::{discards_settings, is_revision_conflict, revision_conflict};
-use node_control::is_unknown_request;
+use node_control::{Request, is_unknown_request};
 
 use super::pki::handover::{self, CaDirs};
 use super::setup::questions::Questions;
@@ -112,7 +112,7 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
             if if_revision.is_none() && context.has_terminal() && context.out.format == Format::Table {
                 exact = confirm_if_outdated(&source, exact, context)?;
             }
-            let apply = || send(&source, comment, (if_revision, exact), context);
+            let apply = || send(&source, comment, (if_revision, exact, if_revision.is_some()), context);
             match handover::around_apply(ca_dirs, context, apply) {
                 Err(error) if base.is_some() => Err(base_error(error)),
                 result => print_applied(&result?, context),
@@ -127,12 +127,9 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
             context.finish(&history, history_text, |history| history_rows(&history.revisions))
         }
         ConfigCommand::Rollback { revision, accept_risk } => {
-            let send = |exact| context.slow_call(call::ConfigRollback { revision, exact }, CHANGE_TIMEOUT);
-            let applied = match send(!accept_risk.is_empty()) {
-                // A daemon of an older release does not know the argument, and keeps no certificate.
-                Err(error) if is_unknown_request(&error) => send(false),
-                applied => applied,
-            }?;
+            let call =
+                |is_known| call::ConfigRollback { revision, exact: is_known && !accept_risk.is_empty() };
+            let applied = call_any_release(call, context)?;
             print_applied(&applied, context)
         }
     }
@@ -178,11 +175,7 @@ fn asks(question: &str) -> Result<bool, UserError> {
 
 /// Returns what applying `source` would change.
 pub fn preview(source: &GatewaySource, exact: bool, context: &Context) -> Result<ConfigDiff, UserError> {
-    match context.slow_call(call::ConfigDiff { exact, ..diff_call(source) }, CHANGE_TIMEOUT) {
-        // A daemon of an older release does not know the argument.
-        Err(error) if exact && is_unknown_request(&error) => preview(source, false, context),
-        diff => diff,
-    }
+    call_any_release(|is_known| call::ConfigDiff { exact: is_known && exact, ..diff_call(source) }, context)
 }
 
 pub fn diff_call(source: &GatewaySource) -> call::ConfigDiff {
@@ -196,23 +189,33 @@ pub fn apply_exact(
     base: u64,
     context: &Context,
 ) -> Result<ConfigApplied, UserError> {
-    send(source, comment, (Some(base), true), context)
+    send(source, comment, (Some(base), true, false), context)
 }
 
 fn send(
     source: &GatewaySource,
     comment: Option<String>,
-    (if_revision, exact): (Option<u64>, bool),
+    (if_revision, exact, is_file): (Option<u64>, bool, bool),
     context: &Context,
 ) -> Result<ConfigApplied, UserError> {
-    let call =
-        call::ConfigApply { source: source.clone().into(), comment: comment.clone(), if_revision, exact };
-    match context.slow_call(call, CHANGE_TIMEOUT) {
-        // A daemon of an older release does not know the argument, and applies every source as it is.
-        Err(error) if exact && is_unknown_request(&error) => {
-            send(source, comment, (if_revision, false), context)
-        }
-        applied => applied,
+    let call = |is_known| call::ConfigApply {
+        source: source.clone().into(),
+        comment: comment.clone(),
+        if_revision,
+        exact: is_known && exact,
+        is_file: is_known && is_file,
+    };
+    call_any_release(call, context)
+}
+
+/// `call` is told whether the daemon knows `exact` and `is_file`. One of an older release takes every source as it is.
+fn call_any_release<R: Request>(
+    call: impl Fn(bool) -> R,
+    context: &Context,
+) -> Result<R::Response, UserError> {
+    match context.slow_call(call(true), CHANGE_TIMEOUT) {
+        Err(error) if is_unknown_request(&error) => context.slow_call(call(false), CHANGE_TIMEOUT),
+        result => result,
     }
 }
 

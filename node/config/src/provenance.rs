@@ -1,8 +1,6 @@
-//! Records in each revision where the gateway's certificates came from, which outlasts the history.
+//! Records in each revision which certificates the gateway has had, in which order, and how they came. That outlasts the history.
 //!
 //! A chain is *installed* if `config certificate` or `config edit` has set it. The administrator's file then lacks it.
-
-use std::collections::BTreeSet;
 
 use crypto::Secret;
 use crypto::certificate::Certificate;
@@ -12,62 +10,114 @@ use ipsec::policy::Dialect;
 use crate::GatewaySource;
 use crate::model::Table;
 use crate::renewal::credential_files;
-use crate::source::{INSTALLED_MARKER, REPLACED_MARKER};
+use crate::source::PROVENANCE_MARKER;
 
-/// The most fingerprints in one marker. The oldest give way.
-const FINGERPRINTS_MAX: usize = 1_024;
+/// The most chains in the record. The oldest give way.
+const CHAINS_MAX: usize = 1_024;
 
-pub(crate) type Fingerprint = [u8; 8];
+type Fingerprint = [u8; 8];
+
+/// The gateway's chains, oldest first.
+#[derive(Debug, Default)]
+pub(crate) struct Provenance(Vec<Entry>);
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    leaf: Fingerprint,
+    chain: Fingerprint,
+    is_installed: bool,
+}
+
+impl Provenance {
+    /// `history` begins with the revision in force, and goes back.
+    pub fn of(history: &[GatewaySource]) -> Provenance {
+        if let Some(current) = history.first().filter(|it| it.dialect() >= Dialect::V6) {
+            return Provenance::stored_in(current);
+        }
+        // An earlier release has recorded nothing, so a command may have installed each chain.
+        let mut found = Provenance::default();
+        for same_files in history.chunk_by(|a, b| a.files == b.files).rev() {
+            same_files[0].chains().iter().for_each(|chain| found.add(Entry::of(chain, true)));
+        }
+        found
+    }
+
+    /// Returns whether the gateway had `old` before `new`, or `None` if it has never had that certificate.
+    pub(crate) fn is_earlier(&self, old: &[Certificate], new: &[Certificate]) -> Option<bool> {
+        let position = |chain: &[Certificate]| {
+            let wanted = Entry::of(chain, false);
+            let exact = self.0.iter().position(|it| it.chain == wanted.chain);
+            // A further chain for a certificate in force is new, but does not make a replaced certificate new.
+            exact.or_else(|| self.0.iter().position(|it| it.leaf == wanted.leaf).filter(|_| old[0] != new[0]))
+        };
+        Some(position(old)? < position(new).unwrap_or(usize::MAX))
+    }
+
+    pub(crate) fn is_installed(&self, chain: &[Certificate]) -> bool {
+        let wanted = Entry::of(chain, true).chain;
+        self.0.iter().any(|it| it.is_installed && it.chain == wanted)
+    }
+
+    fn add(&mut self, entry: Entry) {
+        if self.0.iter().all(|it| it.chain != entry.chain) {
+            self.0.push(entry);
+        }
+    }
+
+    fn stored_in(source: &GatewaySource) -> Provenance {
+        let bytes = source.files.get(PROVENANCE_MARKER).map_or(&[][..], Secret::as_bytes);
+        Provenance(bytes.as_chunks().0.iter().map(Entry::decode).collect())
+    }
+
+    fn store_in(&self, source: &mut GatewaySource) {
+        source.files.remove(PROVENANCE_MARKER);
+        if !self.0.is_empty() && source.dialect() >= Dialect::V6 {
+            let newest = &self.0[self.0.len().saturating_sub(CHAINS_MAX)..];
+            let bytes = Vec::from_iter(newest.iter().flat_map(Entry::encode));
+            source.files.insert(PROVENANCE_MARKER.to_owned(), Secret::from(bytes));
+        }
+    }
+}
+
+impl Entry {
+    fn of(chain: &[Certificate], is_installed: bool) -> Entry {
+        let fingerprint = |all: &[Certificate]| {
+            sha256(&Vec::from_iter(all.iter().map(Certificate::as_der))).as_chunks().0[0]
+        };
+        Entry { leaf: fingerprint(&chain[..1]), chain: fingerprint(chain), is_installed }
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        [&self.leaf[..], &self.chain, &[u8::from(self.is_installed)]].concat()
+    }
+
+    fn decode(bytes: &[u8; 17]) -> Entry {
+        let (fingerprints, flag) = bytes.as_chunks();
+        Entry { leaf: fingerprints[0], chain: fingerprints[1], is_installed: flag == [1] }
+    }
+}
 
 impl GatewaySource {
-    /// Continues the record of `previous`. A change that `installs` has bypassed the file.
-    pub fn note_provenance(&mut self, previous: &GatewaySource, installs: bool) {
-        let [own, before] = [&*self, previous].map(GatewaySource::chains);
-        let mut seen = BTreeSet::from_iter(own.iter().flat_map(|it| fingerprints(it)));
-        let of_previous = before.iter().flat_map(|it| fingerprints(it)).collect();
-        let mut replaced =
-            [previous.marked(REPLACED_MARKER), of_previous, self.marked(REPLACED_MARKER)].concat();
-        replaced.retain(|it| seen.insert(*it));
-        // A rollback has the mark of its own revision.
-        let was_marked = self.marked(INSTALLED_MARKER);
-        let is_installed = |chain: &&Vec<Certificate>| {
-            if before.contains(chain) {
-                previous.is_installed(chain)
-            } else {
-                installs || was_marked.contains(&fingerprint(chain))
-            }
-        };
-        let installed = BTreeSet::from_iter(own.iter().filter(is_installed).map(|it| fingerprint(it)));
-        self.mark(REPLACED_MARKER, &replaced);
-        self.mark(INSTALLED_MARKER, &Vec::from_iter(installed));
-    }
-
-    /// Returns whether a command has installed this chain of the revision. An earlier release has not noted that, so it may have.
-    pub(crate) fn is_installed(&self, chain: &[Certificate]) -> bool {
-        self.dialect() < Dialect::V6 || self.marked(INSTALLED_MARKER).contains(&fingerprint(chain))
-    }
-
-    /// Returns whether an earlier revision had the leaf of `chain`, and whether it had the whole chain.
-    pub(crate) fn has_replaced(&self, chain: &[Certificate]) -> [bool; 2] {
-        let replaced = self.marked(REPLACED_MARKER);
-        fingerprints(chain).map(|it| replaced.contains(&it))
-    }
-
-    pub(crate) fn note_replaced(&mut self, chain: &[Certificate]) {
-        let all = [&self.marked(REPLACED_MARKER)[..], &fingerprints(chain)].concat();
-        self.mark(REPLACED_MARKER, &all);
-    }
-
-    fn marked(&self, marker: &str) -> Vec<Fingerprint> {
-        self.files.get(marker).map_or(Vec::new(), |it| it.as_bytes().as_chunks().0.to_vec())
-    }
-
-    fn mark(&mut self, marker: &str, all: &[Fingerprint]) {
-        self.files.remove(marker);
-        if !all.is_empty() && self.dialect() >= Dialect::V6 {
-            let newest = &all[all.len().saturating_sub(FINGERPRINTS_MAX)..];
-            self.files.insert(marker.to_owned(), Secret::from(newest.concat()));
+    /// Continues the record of `history`, which is as for `Provenance::of`. A change that `installs` has bypassed the file.
+    pub fn note_provenance(&mut self, history: &[GatewaySource], installs: bool) {
+        let mut record = Provenance::of(history);
+        let is_unknown = |own: &Entry| record.0.iter().all(|it| it.chain != own.chain);
+        let outdated = Vec::from_iter(Provenance::stored_in(self).0.into_iter().filter(is_unknown));
+        record.0.splice(..0, outdated);
+        let before = history.first().map(GatewaySource::chains).unwrap_or_default();
+        for chain in self.chains() {
+            let entry = Entry::of(&chain, installs && !before.contains(&chain));
+            record.0.retain(|it| !entry.is_installed || it.chain != entry.chain);
+            record.add(entry);
         }
+        record.store_in(self);
+    }
+
+    /// Notes a chain that has given way, so that it counts as the oldest if the cluster has never had it.
+    pub(crate) fn note_outdated(&mut self, chain: &[Certificate]) {
+        let mut own = Provenance::stored_in(self);
+        own.add(Entry::of(chain, false));
+        own.store_in(self);
     }
 
     /// Returns the certificates of each `local.cert`. None is empty.
@@ -81,13 +131,4 @@ impl GatewaySource {
 /// Returns the certificates of a PEM file, if it has any.
 pub(crate) fn chain_of(file: &Secret) -> Option<Vec<Certificate>> {
     Certificate::from_pem(file.as_bytes()).ok().filter(|it| !it.is_empty())
-}
-
-/// Returns those of the leaf and of the whole chain, which differ even if it has no other certificate.
-fn fingerprints(chain: &[Certificate]) -> [Fingerprint; 2] {
-    [sha256(&[b"leaf", chain[0].as_der()]).as_chunks().0[0], fingerprint(chain)]
-}
-
-fn fingerprint(chain: &[Certificate]) -> Fingerprint {
-    sha256(&Vec::from_iter(chain.iter().map(Certificate::as_der))).as_chunks().0[0]
 }

@@ -10,7 +10,7 @@ use node_api::error::UserError;
 
 use crate::diagnostic::Code;
 use crate::model::{Table, Value};
-use crate::provenance::chain_of;
+use crate::provenance::{Provenance, chain_of};
 use crate::source::referenced_files;
 use crate::{Diagnostic, GatewaySource, compile_committed, rejection_error};
 
@@ -24,32 +24,7 @@ impl GatewaySource {
         dropped_before_s: Option<i64>,
     ) -> Result<Vec<String>, UserError> {
         let Some(current) = history.first() else { return Ok(Vec::new()) };
-        let now_s = crate::crl_cache::local_time_s();
-        let age = |is_wanted: &dyn Fn(&[Certificate]) -> bool| {
-            history.iter().rposition(|it| it.files.values().filter_map(chain_of).any(|it| is_wanted(&it)))
-        };
-        let leaf_age = |wanted: &Certificate| age(&|it| it[0] == *wanted);
-        let is_known = |it: &[Certificate]| current.has_replaced(it)[0] || leaf_age(&it[0]).is_some();
-        let was_replaced = |old_chain: &[Certificate], new_chain: &[Certificate]| {
-            let (old, new, is_installed) = (&old_chain[0], &new_chain[0], current.is_installed(new_chain));
-            let is_same_ca = operator(old) == operator(new);
-            if new.valid.1 < now_s && now_s <= old.valid.1 {
-                // A valid certificate ends the outage that an expired one causes.
-                false
-            } else if old == new {
-                let is_earlier = age(&|it| it == old_chain) > age(&|it| it == new_chain);
-                is_installed && (current.has_replaced(old_chain)[1] || is_earlier)
-            } else if is_known(old_chain) {
-                // A file that has changed the CA can change it back. Without a record, only the history tells the order.
-                let is_earlier = leaf_age(old).is_none_or(|age| Some(age) > leaf_age(new));
-                is_installed && current.has_replaced(old_chain)[0]
-                    || (is_installed || is_same_ca) && is_earlier
-            } else {
-                // It may have been replaced before the cluster was rebuilt, or long ago by an earlier release.
-                let may_be_dropped = is_installed && dropped_before_s.is_some_and(|at| old.valid.0 < at);
-                old.valid.0 < new.valid.0 && (may_be_dropped || is_same_ca && old.valid.1 <= new.valid.1)
-            }
-        };
+        let record = Provenance::of(history);
         let (text, mut kept) = (self.toml.clone(), Vec::new());
         let (model, current_model) = (Table::parse(&text).0, Table::parse(&current.toml).0);
         let mut in_force = Vec::new();
@@ -76,20 +51,19 @@ impl GatewaySource {
             if candidates.iter().any(|(chain, ..)| chain == applied) {
                 continue;
             }
-            let is_renewal = |chain: &[Certificate]| {
-                Identity::all_of(&applied[0]).iter().any(|id| id.is_named_by(&chain[0]))
-                    && was_replaced(applied, chain)
-            };
-            let renewals = candidates.into_iter().filter(|(chain, ..)| is_renewal(chain));
-            let attempts = renewals.map(|(_, chain, key, names)| {
+            let renewals = candidates
+                .into_iter()
+                .filter(|(chain, ..)| gives_way(applied, chain, &record, dropped_before_s));
+            let attempts = renewals.filter_map(|(parsed, chain, key, names)| {
                 let name = connections.iter().find(|it| names.contains(it)).unwrap_or(&connections[0]);
-                self.substituted([chain, key], Some(name), true)
+                let attempt = self.substituted([chain, key], Some(name), true);
+                // Without a record, a certificate that fits where the other does not is no predecessor.
+                (attempt.is_ok() || record.is_earlier(applied, parsed).is_some()).then_some(attempt)
             });
-            // Without the history, a certificate that fits where the other does not is no predecessor.
-            let renewed = attempts.reduce(Result::or).filter(|it| it.is_ok() || is_known(applied));
+            let renewed = attempts.reduce(Result::or);
             let Some(renewed) = renewed else { continue };
             *self = renewed.map_err(|error| misfit(chain_file, error))?;
-            self.note_replaced(applied);
+            self.note_outdated(applied);
             kept.push((*chain_file).to_owned());
         }
         Ok(kept)
@@ -176,6 +150,27 @@ impl GatewaySource {
     }
 }
 
+/// Returns whether the chain of a file gives way to the one in force: it is older, and the file cannot have meant to go back.
+fn gives_way(
+    of_file: &[Certificate],
+    in_force: &[Certificate],
+    record: &Provenance,
+    dropped_before_s: Option<i64>,
+) -> bool {
+    let (old, new, now_s) = (&of_file[0], &in_force[0], crate::crl_cache::local_time_s());
+    let is_same_gateway = Identity::all_of(old).iter().any(|id| id.is_named_by(new));
+    let ends_outage = new.valid.1 < now_s && now_s <= old.valid.1;
+    // A file that has changed the CA or the intermediates can change them back.
+    let is_installed = record.is_installed(in_force);
+    let is_renewal = old != new && operator(old) == operator(new);
+    // Without a record, it may have been replaced before the cluster was rebuilt, or long ago by an earlier release.
+    let is_older = record.is_earlier(of_file, in_force).unwrap_or_else(|| {
+        let may_be_dropped = is_installed && dropped_before_s.is_some_and(|at| old.valid.0 < at);
+        old.valid.0 < new.valid.0 && (may_be_dropped || is_renewal && old.valid.1 <= new.valid.1)
+    });
+    is_same_gateway && is_older && (is_installed || is_renewal) && !ends_outage
+}
+
 /// Returns the first certificate of a PEM file.
 fn leaf(file: &Secret) -> Option<Certificate> {
     Certificate::from_pem(file.as_bytes()).ok()?.into_iter().next()
@@ -210,6 +205,8 @@ pub(crate) fn credential_files<'t>(model: &'t Table<'_>) -> BTreeMap<[&'t str; 2
 
 #[cfg(test)]
 mod tests {
+    use std::slice::from_ref;
+
     use ipsec::policy::Dialect;
 
     use super::*;
@@ -288,18 +285,16 @@ mod tests {
         let (mut old, files) =
             (stored(&[["a", "gw.pem", "gw.key"]], "").with_dialect(Dialect::V6), with_all_files("").files);
         old.files.remove("both.pem");
+        old.note_provenance(&[], false);
         let mut current = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
-        current.note_provenance(&old, true);
+        current.note_provenance(from_ref(&old), true);
         let mut applied = old.clone();
         assert_eq!(applied.keep_renewed(&[current.clone()], None).unwrap(), ["gw.pem"]);
-        applied.note_provenance(&current, false);
+        applied.note_provenance(from_ref(&current), false);
         assert_eq!(applied, current, "an unchanged file makes no revision");
 
         let mut restored = old.clone();
-        restored.note_provenance(&current, true);
-        let has_replaced =
-            |source: &GatewaySource| restored.has_replaced(&chain_of(&source.files["gw.pem"]).unwrap())[0];
-        assert_eq!([has_replaced(&current), has_replaced(&old)], [true, false]);
+        restored.note_provenance(from_ref(&current), true);
         let history = [restored, current.clone(), old];
         assert_eq!(
             current.keep_renewed(&history, None).unwrap(),
@@ -310,7 +305,8 @@ mod tests {
 
     #[test]
     fn change_of_the_ca_by_a_file_can_be_reverted_by_a_file() {
-        let old = stored(&[["a", "gw.pem", "gw.key"]], "").with_dialect(Dialect::V6);
+        let mut old = stored(&[["a", "gw.pem", "gw.key"]], "").with_dialect(Dialect::V6);
+        old.note_provenance(&[], false);
         let staging = Ca::root_with("staging", |it| {
             it.distinguished_name.push(rcgen::DnType::OrganizationName, "staging")
         });
@@ -318,7 +314,7 @@ mod tests {
         let [chain, key] = [own.certificate, own.key].map(|it| Secret::from(it.into_bytes()));
         for bypasses_file in [false, true] {
             let mut current = old.with_certificate(&chain, &key, None).unwrap();
-            current.note_provenance(&old, bypasses_file);
+            current.note_provenance(from_ref(&old), bypasses_file);
             let kept = old.clone().keep_renewed(&[current, old.clone()], None).unwrap();
             assert_eq!(!kept.is_empty(), bypasses_file);
         }
@@ -332,6 +328,7 @@ mod tests {
         let [first, second] = [(); 2].map(|()| public.issue("gateway", &["gw.example.org"], Key::P256));
         let repaired = format!("{}{}", second.certificate, public.certificate);
         let mut history = vec![stored(&[["a", "gw.pem", "gw.key"]], "").with_dialect(Dialect::V6)];
+        history[0].note_provenance(&[], false);
         for (chain, key, installs) in [
             (&first.certificate, &first.key, false),
             (&second.certificate, &second.key, true),
@@ -339,13 +336,13 @@ mod tests {
         ] {
             let [chain, key] = [chain, key].map(|it| Secret::from_slice(it.as_bytes()));
             let mut next = history[0].with_certificate(&chain, &key, None).unwrap();
-            next.note_provenance(&history[0], installs);
+            next.note_provenance(&history, installs);
             history.insert(0, next);
         }
         for (older, stored) in history[1..].iter().flat_map(|it| [(it, 1), (it, history.len())]) {
             let mut applied = older.clone();
             assert_eq!(applied.keep_renewed(&history[..stored], None).unwrap(), ["gw.pem"]);
-            applied.note_provenance(&history[0], false);
+            applied.note_provenance(&history, false);
             assert_eq!(applied, history[0]);
         }
     }
@@ -404,12 +401,26 @@ mod tests {
 
     #[test]
     fn certificate_in_two_files_stays_renewed_in_one() {
-        let old = stored(&[["a", "gw.pem", "gw.key"], ["b", "both.pem", "both.pem"]], "");
-        let files = with_all_files("").files;
-        let new = old.with_certificate(&files["gw.pem"], &files["gw.key"], Some("a")).unwrap();
-        let mut applied = old.clone();
-        applied.keep_renewed(&[new.clone(), old], None).unwrap();
-        assert_eq!(applied, new);
+        for (dialect, stored_revisions) in [(Dialect::V2, 2), (Dialect::V6, 1)] {
+            let file = stored(&[["a", "gw.pem", "gw.key"], ["b", "both.pem", "both.pem"]], "");
+            let (mut old, files) = (file.with_dialect(dialect), with_all_files("").files);
+            old.note_provenance(&[], false);
+            let mut new = old.with_certificate(&files["gw.pem"], &files["gw.key"], Some("a")).unwrap();
+            new.note_provenance(from_ref(&old), true);
+            let (mut applied, history) = (old.clone(), [new, old]);
+            applied.keep_renewed(&history[..stored_revisions], None).unwrap();
+            applied.note_provenance(&history, false);
+            assert_eq!(applied, history[0]);
+        }
+    }
+
+    #[test]
+    fn first_record_takes_over_the_history_of_an_earlier_release() {
+        let (old, files) = (stored(&[["a", "gw.pem", "gw.key"]], ""), with_all_files("").files);
+        let new = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
+        let mut upgraded = new.clone().with_dialect(Dialect::V6);
+        upgraded.note_provenance(&[new, old.clone()], false);
+        assert_eq!(old.with_dialect(Dialect::V6).keep_renewed(&[upgraded], None).unwrap(), ["gw.pem"]);
     }
 
     #[test]

@@ -402,9 +402,8 @@ pub const RESTRICTIONS_MARKER: &str = "pontoon:reject-radius-restrictions";
 /// Likewise for a revision that validates certification paths by RFC 5280.
 pub(crate) const PATH_RULES_MARKER: &str = "pontoon:rfc-5280-paths";
 
-/// Likewise for the fingerprints of the gateway's certificates that earlier revisions had, and of the chains that a command has installed.
-pub(crate) const REPLACED_MARKER: &str = "pontoon:replaced-certificates";
-pub(crate) const INSTALLED_MARKER: &str = "pontoon:installed-certificates";
+/// Likewise for the record of the gateway's certificates.
+pub(crate) const PROVENANCE_MARKER: &str = "pontoon:certificate-record";
 
 /// The names of the entries that mark the dialect of a revision. They are stored in the log: never change them.
 const DIALECT_MARKERS: [(Dialect, &str); 5] = [
@@ -416,7 +415,7 @@ const DIALECT_MARKERS: [(Dialect, &str); 5] = [
 ];
 
 fn is_marker(name: &str) -> bool {
-    [RESTRICTIONS_MARKER, PATH_RULES_MARKER, REPLACED_MARKER, INSTALLED_MARKER].contains(&name)
+    [RESTRICTIONS_MARKER, PATH_RULES_MARKER, PROVENANCE_MARKER].contains(&name)
         || DIALECT_MARKERS.iter().any(|(_, marker)| *marker == name)
 }
 

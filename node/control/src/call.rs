@@ -115,13 +115,15 @@ calls! {
             exact: bool,
         } -> api::ConfigDiff, Admin;
         /// Commits a new revision. Returns when all live nodes enforce it. Without `exact`, a certificate that has been
-        /// renewed stays in force.
+        /// renewed stays in force. A change with `if_revision` counts as an edit of that revision, unless it `is_file`.
         ConfigApply {
             source: WireSource,
             comment: Option<String>,
             if_revision: Option<u64>,
             #[serde(default, skip_serializing_if = "std::ops::Not::not")]
             exact: bool,
+            #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+            is_file: bool,
         } -> api::ConfigApplied, Admin, audit(comment);
         /// Returns the current revision with its secrets, and records that they have left the daemon.
         ConfigExport -> wire::ExportContent, Admin, audit_offline();

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::backend::{Backend, ControlResult};
 use super::radius_restrictions::{self, Support};
 use super::wire::ExportContent;
-use crate::outdated::{gains, keep_renewed, kept_notice, undone};
+use crate::outdated::{gains, keep_renewed, kept_notice, undone, with_provenance};
 use crate::{Handle, call};
 
 pub use crate::outdated::discards_settings;
@@ -174,7 +174,7 @@ impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
 
 impl<B: ConfigStore> Handle<call::ConfigApply> for B {
     async fn handle(&self, call: call::ConfigApply) -> ControlResult<api::ConfigApplied> {
-        let call::ConfigApply { source, comment, if_revision, exact } = call;
+        let call::ConfigApply { source, comment, if_revision, exact, is_file } = call;
         let caught_up = self.catch_up().await;
         let compared = self.config_source(None).map_or(0, |it| it.about.revision);
         let (mut source, kept) = as_applied(self, source.into(), !exact).await?;
@@ -183,14 +183,13 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
         caught_up?;
         radius_restrictions::unmark_if_unused(&mut source, &change.gateway);
         source.unmark_unused_path_rules(&change.gateway);
-        // `config edit` and `config certificate` name the revision from which they start.
-        let installs = exact && if_revision.is_some();
-        let (source, previous) = (change.with_provenance(source, installs).await?, change.previous);
+        let installs = if_revision.is_some() && !is_file;
+        let (source, previous) = (with_provenance(self, source, installs).await?, change.previous);
         // A revision that came after `as_applied` may have renewed the certificate.
         if let Some(wanted) = if_revision.into_iter().chain([compared]).find(|wanted| *wanted != previous) {
             return Err(revision_conflict(previous, wanted));
         }
-        if !installs && discards_settings(&change.changes) {
+        if !(installs && exact) && discards_settings(&change.changes) {
             notices.extend(undone(&change.changes));
             notices.extend(gains(&self.access_changes(change.gateway.clone()).await?));
         }
@@ -215,7 +214,7 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
             if is_undo || exact { (source, Vec::new()) } else { keep_renewed(self, source).await? };
         let mut notices = Vec::from_iter(kept.iter().map(kept_notice));
         let change = Change::new(self, source.clone(), CrlRemoval::Refused).await?;
-        let source = change.with_provenance(source, false).await?;
+        let source = with_provenance(self, source, false).await?;
         // A revision that came after the check may have revoked a certificate.
         let checked = Some(change.previous);
         let sets_key = |it: &api::ConfigChange| {
@@ -299,20 +298,6 @@ impl Change {
         let kept = backend.other_revocations(&gateway)?;
         let crls = blocking(move || crl_files::review(&old, &new, kept, removal)).await?;
         Ok(Change { previous, current, changes, gateway, crls })
-    }
-
-    /// Returns `source` with the record of where its certificates came from.
-    async fn with_provenance(
-        &self,
-        mut source: GatewaySource,
-        installs: bool,
-    ) -> ControlResult<GatewaySource> {
-        let current = self.current.clone();
-        blocking(move || {
-            source.note_provenance(&current, installs);
-            source
-        })
-        .await
     }
 
     /// Returns true if `source` is the current revision or its export. The comparison includes the marks that decide

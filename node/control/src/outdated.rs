@@ -6,7 +6,7 @@ use node_api::text::abridged;
 use node_config::GatewaySource;
 
 use crate::ControlResult;
-use crate::config::{ConfigStore, blocking};
+use crate::config::{ConfigSource, ConfigStore, blocking};
 
 /// The most peers, networks and changes of access that the notices list.
 const LISTED_MAX: usize = 10;
@@ -50,8 +50,7 @@ pub(crate) async fn keep_renewed<B: ConfigStore>(
     if source.named_files().all(|(name, content)| current.source.files.get(name) == Some(content)) {
         return Ok((source, Vec::new()));
     }
-    let stored = |revision| backend.config_source(Some(revision)).ok();
-    let history: Vec<_> = (1..=current.about.revision).rev().map_while(stored).collect();
+    let history = history(backend);
     let oldest = history.last().map(|it| &it.about).filter(|it| it.revision > 1);
     let dropped_before_s = oldest.and_then(|it| unix_time_s(&it.applied_at));
     let history: Vec<_> = history.into_iter().map(|it| it.source).collect();
@@ -60,6 +59,26 @@ pub(crate) async fn keep_renewed<B: ConfigStore>(
         Ok((source, kept))
     })
     .await?
+}
+
+/// Returns `source` with the record of the gateway's certificates. A change that `installs` has bypassed the file.
+pub(crate) async fn with_provenance<B: ConfigStore>(
+    backend: &B,
+    mut source: GatewaySource,
+    installs: bool,
+) -> ControlResult<GatewaySource> {
+    let history = Vec::from_iter(history(backend).into_iter().map(|it| it.source));
+    blocking(move || {
+        source.note_provenance(&history, installs);
+        source
+    })
+    .await
+}
+
+/// Returns the stored revisions, newest first.
+fn history<B: ConfigStore>(backend: &B) -> Vec<ConfigSource> {
+    let current = backend.config_source(None).map_or(0, |it| it.about.revision);
+    (1..=current).rev().map_while(|revision| backend.config_source(Some(revision)).ok()).collect()
 }
 
 fn unix_time_s(rfc3339: &str) -> Option<i64> {

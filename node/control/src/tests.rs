@@ -120,6 +120,7 @@ async fn config_is_applied_shown_diffed_and_rolled_back() {
         comment: Some("first".into()),
         if_revision,
         exact: false,
+        is_file: false,
     };
 
     let empty = daemon.call(show(None)).await.unwrap();
@@ -168,7 +169,7 @@ async fn revision_that_a_node_does_not_enforce_still_names_its_changes() {
     let daemon = Daemon::start().await;
     let (source, comment) = (source(CONFIG, "a secret of decent length"), Some("unenforced".into()));
     let error = daemon
-        .call(call::ConfigApply { source, comment, if_revision: None, exact: false })
+        .call(call::ConfigApply { source, comment, if_revision: None, exact: false, is_file: false })
         .await
         .unwrap_err();
     let why = error.why.unwrap();
@@ -183,7 +184,13 @@ async fn same_text_makes_a_revision_only_in_another_dialect() {
         let source: GatewaySource = source(CONFIG, "a secret of decent length").into();
         let source = source.with_dialect(dialect).into();
         let applied = daemon
-            .call(call::ConfigApply { source, comment: None, if_revision: None, exact: false })
+            .call(call::ConfigApply {
+                source,
+                comment: None,
+                if_revision: None,
+                exact: false,
+                is_file: false,
+            })
             .await
             .unwrap();
         assert_eq!((applied.revision.revision, applied.changed), expected);

@@ -103,7 +103,15 @@ impl Gateway {
         }
         let loaded = GatewaySource::load(&self.dir.join("gateway.toml"))?;
         let source = loaded.source.into();
-        first.call(call::ConfigApply { source, comment: None, if_revision: None, exact: false }).await?;
+        first
+            .call(call::ConfigApply {
+                source,
+                comment: None,
+                if_revision: None,
+                exact: false,
+                is_file: false,
+            })
+            .await?;
         self.wait_ready().await
     }
 

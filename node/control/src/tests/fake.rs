@@ -49,8 +49,8 @@ impl Backend for Fake {
             Call::ConfigShow { revision } => route(self, call::ConfigShow { revision }),
             Call::ConfigDiff { source, exact } => route(self, call::ConfigDiff { source, exact }),
             Call::ConfigRollback { revision, exact } => route(self, call::ConfigRollback { revision, exact }),
-            Call::ConfigApply { source, comment, if_revision, exact } => {
-                route(self, call::ConfigApply { source, comment, if_revision, exact })
+            Call::ConfigApply { source, comment, if_revision, exact, is_file } => {
+                route(self, call::ConfigApply { source, comment, if_revision, exact, is_file })
             }
             Call::ConfigHistory => {
                 let revisions = self.revisions.lock().iter().rev().map(|it| it.about.clone()).collect();
