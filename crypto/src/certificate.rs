@@ -307,18 +307,37 @@ impl Credential {
     }
 }
 
-/// Leaves out each CA certificate of `chain` that is not valid at `now_s`, if `chain` or `roots` has a valid one of that
-/// CA. strongSwan tries only the first certificate of a CA.
+/// Leaves out the CA certificates of `chain` that are not valid at `now_s`, if the others and `roots` make a valid path, or
+/// have a valid one of that CA. strongSwan tries only the first certificate of a CA.
 pub fn without_replaced<'a>(
     chain: &'a [Certificate],
     roots: &'a [Certificate],
     now_s: i64,
 ) -> impl Iterator<Item = &'a Certificate> {
-    let is_valid = move |it: &Certificate| (it.valid.0..=it.valid.1).contains(&now_s);
-    let is_replaced = move |ca: &Certificate| {
-        !is_valid(ca) && chain.iter().chain(roots).any(|other| other.id == ca.id && is_valid(other))
-    };
-    chain.iter().take(1).chain(chain.iter().skip(1).filter(move |ca| !is_replaced(ca)))
+    let (leaf, cas) = chain.split_at(chain.len().min(1));
+    let needs_all =
+        cas.iter().all(|it| it.is_valid_at(now_s)) || !has_valid_path(&leaf[0], cas, roots, now_s);
+    let has_valid_copy =
+        move |ca: &Certificate| cas.iter().chain(roots).any(|it| it.id == ca.id && it.is_valid_at(now_s));
+    leaf.iter().chain(cas.iter().filter(move |ca| ca.is_valid_at(now_s) || needs_all && !has_valid_copy(ca)))
+}
+
+/// Returns whether valid certificates lead from `leaf` to a root, or to an issuer of which there is no certificate.
+fn has_valid_path(leaf: &Certificate, cas: &[Certificate], roots: &[Certificate], now_s: i64) -> bool {
+    let mut unused = Vec::from_iter(cas.iter().chain(roots.iter().filter(|it| it.is_valid_at(now_s))));
+    let (all, mut reached) = (unused.clone(), vec![leaf]);
+    while let Some(last) = reached.pop() {
+        let mut issuers = Vec::from_iter(all.iter().copied().filter(|ca| last.names_issuer(ca)));
+        // Only after a change of key does the name not suffice, and a login pay for the signatures.
+        if issuers.iter().any(|ca| ca.id != issuers[0].id) {
+            issuers.retain(|ca| last.is_issued_by(ca));
+        }
+        if issuers.is_empty() || last.is_self_issued() {
+            return true;
+        }
+        reached.extend(unused.extract_if(.., |ca| ca.is_valid_at(now_s) && issuers.contains(ca)));
+    }
+    false
 }
 
 impl fmt::Debug for Certificate {

@@ -84,6 +84,9 @@ impl<'a> Compiler<'a> {
         let mut all = TrustStore::with_revocations(revocations.clone());
         let mut sources = self.revocation_sources(file);
         sources.rules = self.source.path_rules();
+        let refused =
+            |cas: &[Certificate]| self.context.now_s.map_or(Vec::new(), |now_s| Tolerated::among(cas, now_s));
+        let mut refusals = Vec::new();
         for (name, mut table) in file.named_tables("authorities") {
             let pem = table.required("file", "file = \"corp-ca.pem\"");
             let (crl, ocsp) = (table.strings("crl"), self.ocsp(&mut table));
@@ -101,11 +104,7 @@ impl<'a> Compiler<'a> {
             }
             certificates.iter().for_each(|certificate| self.check_validity(certificate, &at, false));
             certificates.iter().for_each(|certificate| self.check_usable(certificate, &at, None));
-            for peers in self.context.now_s.iter().flat_map(|now_s| Tolerated::among(certificates, *now_s)) {
-                self.notes
-                    .advice(&at.span, format!("this refuses {peers}"))
-                    .help("issue the CA's certificate again");
-            }
+            refusals.extend(refused(certificates).into_iter().map(|peers| (peers, at.span.clone())));
             if let Some(ca) = key.and_then(|key| self.issuing_ca(&name, pem, &key, issuing_ca.as_deref())) {
                 revocations.mark_complete(ca.id);
                 issuing_ca = Some(Arc::new(ca));
@@ -123,6 +122,11 @@ impl<'a> Compiler<'a> {
                 let certificates = certificates.to_vec();
                 crl_sources.push(Arc::new(CrlSource { authority: name, certificates, urls }));
             }
+        }
+        // Another authority may have a usable certificate of the same CA.
+        let of_all = if refusals.is_empty() { Vec::new() } else { refused(all.certificates()) };
+        for (peers, span) in refusals.iter().filter(|(peers, _)| of_all.contains(peers)) {
+            self.notes.advice(span, format!("this refuses {peers}")).help("issue the CA's certificate again");
         }
         if all.certificates().len() > CERTREQ_CAS_MAX {
             let text = format!(

@@ -304,12 +304,14 @@ impl CredentialDirs {
         let now_s = crate::crl_cache::local_time_s();
         // A valid root ends the chain before an expired certificate of the same CA from an older root extends it.
         let rank = |it: &Certificate| (!(it.valid.0..=it.valid.1).contains(&now_s), it.is_self_issued());
+        let has_expired_issuer =
+            |it: &Certificate| authorities.iter().filter(|ca| it.names_issuer(ca)).map(|ca| rank(ca).0).min();
         while chain.len() < CHAIN_MAX
             && let Some(last) = chain.last()
             && let Some(next) = authorities
                 .iter()
                 .filter(|it| it.subject == last.issuer && !chain.contains(it))
-                .min_by_key(|it| (!last.is_issued_by(it), rank(it)))
+                .min_by_key(|it| (!last.is_issued_by(it), rank(it), has_expired_issuer(it) == Some(true)))
             && !next.is_self_issued()
             // Clients may trust that CA itself.
             && (chain.len() == 1 || next.valid.1 >= now_s)

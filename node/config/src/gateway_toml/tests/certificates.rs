@@ -141,6 +141,17 @@ fn certificate_errors_are_reported_at_reference() {
     let below = middle.issue("gateway", &["gw.example.org"], Key::P256);
     let old =
         middle.certified_by("middle", &root, |params| params.not_after = rcgen::date_time_ymd(2025, 1, 1));
+    let expired =
+        |name| root.intermediate(name, |it| it.not_after = rcgen::date_time_ymd(2025, 1, 1)).certificate;
+    for (cas, is_refused) in [
+        ([&expired("middle"), &middle.certificate], false),
+        ([&middle.certificate, &expired("retired")], false),
+        ([&old, &root.intermediate("middle", |_| {}).certificate], true),
+    ] {
+        let chain = format!("{}{}{}", below.certificate, cas[0], cas[1]);
+        let source = source(STAFF, &[("corp-ca.pem", ca), ("gw.pem", &chain), ("gw.key", &below.key)]);
+        assert_eq!(diagnose(&source).concat().contains("expired on"), is_refused, "a leftover");
+    }
     for cas in [[&old, &middle.certificate], [&middle.certificate, &old]] {
         let chain = format!("{}{}{}", below.certificate, cas[0], cas[1]);
         let source = source(STAFF, &[("corp-ca.pem", ca), ("gw.pem", &chain), ("gw.key", &below.key)]);
