@@ -44,9 +44,12 @@ pub struct ClusterCertificates {
     /// As in `CertificateRecord`.
     pub issuer: Option<String>,
     pub certificates: Vec<CertificateRecord>,
-    /// The connected peers that have a certificate of this CA, but no record.
+    /// The peers that have connected with a certificate of this CA that has no record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unrecorded: Vec<String>,
+    /// Their certificates, as far as the logins have shown them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub presented: Vec<CertificateRecord>,
     /// The serial numbers that only a CRL revokes, while another certificate of the same name is valid.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoked_by_crl: Vec<String>,

@@ -34,12 +34,13 @@ pub(crate) fn read(control: &mut Reader<'_>, base: &Path) -> Option<ApiListener>
         }
     });
     let files = path(control, "api_cert", base).zip(path(control, "api_key", base)).map(Into::into);
-    for (key, needed) in
-        [("api_cert", "api_key"), ("api_key", "api_cert"), ("api_cert", "api"), ("api_names", "api")]
-    {
+    for (key, needed) in [("api_cert", "api_key"), ("api_key", "api_cert")] {
         if control.has(key) && !control.has(needed) {
             control.error(Code::Value, key, format!("{key} needs {needed}"));
         }
+    }
+    for key in ["api_cert", "api_names"].into_iter().filter(|key| control.has(key) && !control.has("api")) {
+        control.notes.advice(control.key_span(key), format!("{key} has no effect without api"));
     }
     if control.has("api_cert") && control.has("api_names") {
         control.error(Code::Value, "api_names", "api_names has no effect with api_cert");

@@ -539,7 +539,7 @@ profile = "fast"
             ("api = '[::]:9443'\napi_names = ['vpn:9443']", 1),
             ("api = '[::]:9443'\napi_cert = 'a'", 1),
             ("api = '[::]:9443'\napi_cert = 'a'\napi_key = 'b'\napi_names = ['c']", 1),
-            ("api_cert = 'a'\napi_key = 'b'", 1),
+            ("api_cert = 'a'\napi_key = 'b'", 0),
         ] {
             assert_eq!(parse(&format!("{SMALL}\n[control]\n{keys}\n")).1.errors(), errors, "{keys}");
         }

@@ -19,13 +19,16 @@ use node_observe::{HealthCode, Observe};
 use node_pki::record::format_time;
 use raft::state::State;
 use tokio::io::AsyncReadExt as _;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::version::TLS13;
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// The longest delay of the daemon's start by a pipe or a network file system.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+const SLOW: &str = "reading api_cert and api_key does not end";
 const FILE_LEN_MAX: u64 = 1 << 20;
 /// A new certificate is issued in each period, and is valid from the previous period to the next.
 const PERIOD_S: u64 = 90 * 86_400;
@@ -36,6 +39,7 @@ const ADDRESSES_MAX: usize = 64;
 pub struct ApiCertificates {
     loaded: Mutex<Option<Arc<ServerConfig>>>,
     issued: Mutex<Issued>,
+    tried: Notify,
 }
 
 #[derive(Default)]
@@ -52,8 +56,18 @@ impl ApiCertificates {
     }
 
     /// Reads the files. If they are unusable, it raises a health code and keeps the previous certificate.
-    pub async fn reload(&self, files: &[PathBuf; 2], observe: &Observe) {
-        match read_config(files).await {
+    async fn reload(&self, files: &[PathBuf; 2], observe: &Observe) {
+        let mut read = std::pin::pin!(read_config(files));
+        let result = match tokio::time::timeout(READ_TIMEOUT, &mut read).await {
+            Ok(result) => result,
+            Err(_) => {
+                observe.raise(HealthCode::ApiCertificate, SLOW.to_owned());
+                self.tried.notify_one();
+                // A further attempt would block a further thread.
+                read.await
+            }
+        };
+        match result {
             Ok((config, expiry)) => {
                 *self.loaded.lock().await = Some(config);
                 let text = expiry.map(describe_expiry);
@@ -66,9 +80,15 @@ impl ApiCertificates {
     /// Follows the files. Runs until dropped.
     pub async fn watch(&self, files: &[PathBuf; 2], observe: &Observe) {
         loop {
-            tokio::time::sleep(RELOAD_INTERVAL).await;
             self.reload(files, observe).await;
+            self.tried.notify_one();
+            tokio::time::sleep(RELOAD_INTERVAL).await;
         }
+    }
+
+    /// Waits until `watch` has read the files once, for at most `READ_TIMEOUT`.
+    pub async fn first_attempt(&self) {
+        self.tried.notified().await;
     }
 
     /// Returns the TLS configuration with a certificate of the cluster's CA for the address `local`.
@@ -109,8 +129,11 @@ pub fn files(node: &NodeConfig) -> Option<&[PathBuf; 2]> {
 /// Returns why `api_cert` and `api_key` are unusable, for `check` and `doctor`.
 pub fn problem(node: &NodeConfig) -> Option<String> {
     let files = files(node)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().build().ok()?;
-    match runtime.block_on(read_config(files)) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().ok()?;
+    let result = runtime.block_on(async { tokio::time::timeout(READ_TIMEOUT, read_config(files)).await });
+    runtime.shutdown_background();
+    let Ok(result) = result else { return Some(SLOW.to_owned()) };
+    match result {
         Ok((_, expiry)) => expiry.filter(|it| !it.is_valid).map(describe_expiry),
         Err(error) => Some(describe(error)),
     }

@@ -254,6 +254,9 @@ fn revoke(
     superseded: bool,
     context: &Context,
 ) -> Result<Exit, UserError> {
+    if !superseded {
+        store.include_presented();
+    }
     let mut chosen = store.named(name)?.to_vec();
     if let Some(serial) = serial {
         chosen.retain(|it| hex::encode(&it.serial).eq_ignore_ascii_case(&serial.replace(':', "")));

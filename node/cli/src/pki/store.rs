@@ -51,6 +51,8 @@ pub struct Store {
     pub records: Vec<IssuedCertificate>,
     /// Those of them that only one store has, until a revocation decides the matter.
     held_back: Vec<IssuedCertificate>,
+    /// The certificates of that name that only a login has shown, as after `restore`.
+    presented: Vec<IssuedCertificate>,
 }
 
 #[derive(Debug)]
@@ -137,7 +139,12 @@ impl Store {
                 }
                 let records = Vec::from_iter(directory.records.iter().filter(|it| is_wanted(it)).cloned());
                 let backing = Backing::Directory { directory: Box::new(directory), is_shared };
-                return Ok(Store { backing, records: merged(&records, &held_back), held_back });
+                return Ok(Store {
+                    backing,
+                    records: merged(&records, &held_back),
+                    held_back,
+                    presented: Vec::new(),
+                });
             }
         }
         let with_hint =
@@ -153,7 +160,14 @@ impl Store {
         let records = listed.certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();
         let records = Vec::from_iter(records.map_err(UserError::failed)?.into_iter().filter(is_wanted));
         let backing = Backing::Cluster { authority: listed.authority, dir: same_dir };
-        Ok(Store { backing, records: merged(&records, &held_back), held_back })
+        let presented = listed.presented.iter().filter_map(|it| record::from_json(it).ok());
+        let presented = presented.filter(is_wanted).collect();
+        Ok(Store { backing, records: merged(&records, &held_back), held_back, presented })
+    }
+
+    /// Adds the certificates without a record to `records`. Their place in the order of issue is unknown.
+    pub fn include_presented(&mut self) {
+        self.records.append(&mut self.presented);
     }
 
     pub fn source(&self) -> Source {
@@ -313,7 +327,7 @@ fn warn_of_missing_records(listed: &ClusterCertificates, purpose: Purpose, conte
     }
     if !listed.unrecorded.is_empty() {
         context.out.warn(&format!(
-            "warning: the cluster has no record of the certificates of {}, and cannot revoke them; \
+            "warning: the cluster has no record of the certificates of {}, and `pki revoke` knows only those that have logged in; \
              `pontoon pki list --dir DIR` gives it the records of the CA's directory",
             abridged(&listed.unrecorded, PEERS_NAMED_MAX, ", ")
         ));

@@ -30,10 +30,12 @@ impl Handle<call::ListCertificates> for Daemon {
         records.sort_by_key(|record| record.issued_at);
         let ca = gateway.issuing_ca.as_deref();
         let (all, policy) = (state.clone(), gateway.clone());
+        let earlier = self.unrecorded.lock().clone();
         let find = move || {
-            let unrecorded = policy.issuing_ca.as_ref().map(|ca| Unrecorded::find(&all, ca.id).holders());
+            let unrecorded =
+                policy.issuing_ca.as_ref().map(|ca| Unrecorded::update(earlier, &all, ca.id, true));
             let serials = half_revoked(&all, &policy.revocations).into_values().flatten();
-            (unrecorded.unwrap_or_default(), serials.map(hex::encode).collect())
+            (unrecorded, serials.map(hex::encode).collect())
         };
         let (unrecorded, revoked_by_crl) = blocking(find).await?;
         let can_mark = state.check_supported(&Command::MarkCompared([0; 32])).is_ok();
@@ -41,7 +43,12 @@ impl Handle<call::ListCertificates> for Daemon {
             authority: ca.map(|ca| ca.authority.clone()),
             issuer: ca.map(|ca| ca.id).map(|IssuerId(id)| hex::encode(id)),
             certificates: records.into_iter().map(record::to_json).collect(),
-            unrecorded,
+            unrecorded: unrecorded.iter().flat_map(Unrecorded::holders).collect(),
+            presented: unrecorded
+                .iter()
+                .flat_map(Unrecorded::records)
+                .map(|it| record::to_json(&it))
+                .collect(),
             revoked_by_crl,
             compared: can_mark.then(|| state.compared_cas().iter().map(hex::encode).collect()),
         };

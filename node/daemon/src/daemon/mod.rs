@@ -72,6 +72,7 @@ pub struct Daemon {
     pub links: TlsLinks,
     pub fingerprint_key: Secret,
     pub(crate) api_certificates: ApiCertificates,
+    pub(crate) unrecorded: revocation::unrecorded::Remembered,
     pub(crate) audit: Auditor,
     steering_up: Arc<AtomicBool>,
     /// Has a receiver while the steering task runs.
@@ -148,6 +149,7 @@ async fn run_daemon(
     let daemon = Arc::new(Daemon {
         audit: Auditor::new(&config.data_dir),
         api_certificates: Default::default(),
+        unrecorded: Default::default(),
         node: Node::new(
             config,
             gateway,
@@ -354,8 +356,9 @@ impl Daemon {
         }
         self.spawn("resolver", tasks::resolver::run(gateway()));
         self.spawn("configuration", tasks::config_monitor::run(member(), gateway(), observe()));
+        let (rpc, unrecorded) = (self.rpc.clone(), self.unrecorded.clone());
         let crls =
-            revocation::run(member(), self.rpc.clone(), gateway(), observe(), cluster_clock(), mailboxes());
+            revocation::run(member(), rpc, gateway(), observe(), cluster_clock(), mailboxes(), unrecorded);
         self.spawn("crl", crls);
         Ok(())
     }
@@ -398,11 +401,11 @@ impl Daemon {
         }
 
         if let Some(files) = api_certificate::files(&self.config).cloned() {
-            self.api_certificates.reload(&files, &self.observe).await;
             let daemon = self.clone();
             self.spawn("api certificate", async move {
                 daemon.api_certificates.watch(&files, &daemon.observe).await
             });
+            self.api_certificates.first_attempt().await;
         }
         let control =
             control::Server::bind(&self.config.control_socket).map_err(|error| error.user_error())?;

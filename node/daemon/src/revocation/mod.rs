@@ -94,10 +94,11 @@ pub async fn run(
     observe: Observe,
     cluster_clock: ClusterClock,
     routes: Mailboxes,
+    remembered: unrecorded::Remembered,
 ) {
     let cluster = member.wait().await;
     let followed = cluster.clone();
-    let unrecorded = unrecorded::watch(cluster.clone(), gateway.clone(), observe.clone());
+    let unrecorded = unrecorded::watch(cluster.clone(), gateway.clone(), observe.clone(), remembered);
     let updater = Updater::new(rpc, gateway.clone(), observe, cluster_clock, move || View::of(&cluster));
     let updated = updater.shared.updated.clone();
     tokio::select! {

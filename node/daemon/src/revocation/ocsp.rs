@@ -68,20 +68,16 @@ pub(super) async fn refresh(shared: Shared) {
         }
     }
     let retry = |(url, ca, link): (String, Certificate, PathLink)| async move {
-        let status = ask_one(shared, &url, &ca, &link).await?;
-        record(shared, &link, Some(status));
-        Some(link.issuer)
+        if let Some(status) = ask_one(shared, &url, &ca, &link).await {
+            record(shared, &link, Some(status));
+        }
     };
-    let retries = futures_util::stream::iter(retries).map(retry).buffer_unordered(REFRESHES_MAX);
-    let recovered: Vec<Option<IssuerId>> = retries.collect().await;
+    futures_util::stream::iter(retries).for_each_concurrent(REFRESHES_MAX, retry).await;
 
     let served = shared.sources.lock().served_cas();
     let mut wanted = shared.cache().statuses().take_wanted(served);
     // The outage may have hidden a revocation.
-    recovered
-        .into_iter()
-        .flatten()
-        .for_each(|ca| wanted.extend(shared.sources.lock().unanswered(ca).cloned()));
+    wanted.extend(shared.sources.lock().take_answerable());
     let refresh = |link: PathLink| async move {
         let ca = shared.sources.lock().responders(link.issuer).next().map(|(_, row)| row.ca().clone());
         if let Some(ca) = ca {

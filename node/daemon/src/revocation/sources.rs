@@ -69,6 +69,8 @@ pub(super) struct Requests {
     backoff: Duration,
     pub failure: Option<Failure>,
     pub answered_at: Option<Instant>,
+    /// Whether an answer has ended a failure, and the questions that failed have not been repeated yet.
+    pub has_recovered: bool,
     reported_at: Option<Instant>,
     /// The last certificate whose login has needed this CRL, until it gets a status.
     pub needed_by: Option<PathLink>,
@@ -198,6 +200,15 @@ impl Sources {
             .map(|(link, _)| link)
     }
 
+    /// Returns the certificates without a status whose CA has a responder again, once for each outage.
+    pub fn take_answerable(&mut self) -> Vec<PathLink> {
+        let recovered = self.rows.iter_mut().filter_map(|(key, row)| match key {
+            Key::Responder(ca, _) => std::mem::take(&mut row.requests.has_recovered).then_some(*ca),
+            Key::Crl(_) => None,
+        });
+        BTreeSet::from_iter(recovered).into_iter().flat_map(|ca| self.unanswered(ca)).cloned().collect()
+    }
+
     /// Returns the learned CRL URLs that have no CRL, and that nothing needs now.
     pub fn unneeded_urls(&self, gateway: &Gateway, now_s: i64) -> BTreeSet<String> {
         let failed = self.rows.values().filter(|it| it.requests.failure.is_some());
@@ -278,6 +289,7 @@ impl Requests {
             backoff: PAUSE,
             failure: None,
             answered_at: None,
+            has_recovered: false,
             reported_at: None,
             version: Validators::default(),
             started_at: None,
@@ -288,7 +300,7 @@ impl Requests {
     }
 
     pub fn on_answer(&mut self, now: Instant) {
-        self.failure = None;
+        self.has_recovered |= self.failure.take().is_some_and(|it| !it.is_unknown);
         self.answered_at = Some(now);
         self.next = now;
         self.backoff = PAUSE;

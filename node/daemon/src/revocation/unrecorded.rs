@@ -14,7 +14,7 @@ use node_config::active::CurrentGateway;
 use node_config::crl_cache::local_time_s;
 use node_observe::{HealthCode, Observe};
 use raft::blocking::run_blocking;
-use raft::state::{State, Touched};
+use raft::state::{IssuedCertificate, State, Touched};
 use raft::{Applied, Cluster};
 use tokio::sync::broadcast::error::RecvError;
 
@@ -28,15 +28,19 @@ const CERTIFICATES_MAX: usize = 1_000;
 
 /// The certificates from the cluster's CA that peers have presented, and that have no record. A peer that disconnects can come
 /// back, so its certificate stays.
+#[derive(Clone)]
 pub struct Unrecorded {
     issuer: IssuerId,
-    /// The holder of each serial number.
-    holders: BTreeMap<Vec<u8>, String>,
+    /// The holder of each serial number, and the Unix time at which its path expires.
+    holders: BTreeMap<Vec<u8>, (String, i64)>,
 }
+
+/// What `watch` has last reported.
+pub type Remembered = Arc<parking_lot::Mutex<Option<Unrecorded>>>;
 
 impl Unrecorded {
     /// Visits all tunnels.
-    pub fn find(state: &State, issuer: IssuerId) -> Unrecorded {
+    fn find(state: &State, issuer: IssuerId) -> Unrecorded {
         let mut found = Unrecorded { issuer, holders: BTreeMap::new() };
         state.records().for_each(|record| _ = found.on_tunnel(state, record));
         found
@@ -44,12 +48,27 @@ impl Unrecorded {
 
     /// Returns the holders in alphabetical order.
     pub fn holders(&self) -> Vec<String> {
-        let distinct: BTreeSet<&String> = self.holders.values().collect();
+        let distinct: BTreeSet<&String> = self.holders.values().map(|(holder, _)| holder).collect();
         distinct.into_iter().cloned().collect()
     }
 
+    /// Returns records by which the certificates can be revoked. A distinguished name stands for its common name.
+    pub fn records(&self) -> Vec<IssuedCertificate> {
+        let record = |(serial, (holder, until)): (&Vec<u8>, &(String, i64))| IssuedCertificate {
+            issuer: self.issuer.0,
+            serial: serial.clone(),
+            name: holder.split(", ").find_map(|part| part.strip_prefix("CN=")).unwrap_or(holder).to_owned(),
+            alternative_names: Vec::new(),
+            is_gateway: false,
+            issued_at: u64::try_from(local_time_s()).unwrap_or(0),
+            expires_at: u64::try_from(*until).unwrap_or(0),
+            revoked_at: None,
+        };
+        self.holders.iter().map(record).collect()
+    }
+
     /// Returns `earlier` without what has been recorded since, and with the present tunnels if `needs_tunnels`.
-    fn update(
+    pub fn update(
         earlier: Option<Unrecorded>,
         state: &State,
         issuer: IssuerId,
@@ -77,11 +96,12 @@ impl Unrecorded {
     }
 
     fn on_tunnel(&mut self, state: &State, record: &IkeRecord) -> bool {
-        let Some(link) = record.certified.as_ref().and_then(|it| it.links.first()) else { return false };
+        let Some(path) = &record.certified else { return false };
+        let Some(link) = path.links.first() else { return false };
         link.issuer == self.issuer
             && self.holders.len() < CERTIFICATES_MAX
             && state.certificates().of_sa(record).is_none()
-            && self.holders.insert(link.serial.clone(), record.peer_id.to_string()).is_none()
+            && self.holders.insert(link.serial.clone(), (record.peer_id.to_string(), path.until)).is_none()
     }
 }
 
@@ -115,9 +135,7 @@ pub fn half_revoked(state: &State, revocations: &Revocations) -> BTreeMap<String
 fn report(observe: &Observe, unrecorded: &[String], half_revoked: &[String]) {
     let list = |names: &[String]| (!names.is_empty()).then(|| abridged(names, PEERS_NAMED_MAX, ", "));
     let texts = [
-        list(unrecorded).map(|it| {
-            format!("the cluster has no record of the certificates of {it}, and cannot revoke them")
-        }),
+        list(unrecorded).map(|it| format!("the cluster has no record of the certificates of {it}")),
         list(half_revoked).map(|it| {
             format!("a CRL revokes a certificate of {it}, but another in the cluster's records is valid")
         }),
@@ -127,7 +145,12 @@ fn report(observe: &Observe, unrecorded: &[String], half_revoked: &[String]) {
 }
 
 /// Keeps both health codes current. Runs until the process exits.
-pub(super) async fn watch(cluster: Cluster, gateway: CurrentGateway, observe: Observe) {
+pub(super) async fn watch(
+    cluster: Cluster,
+    gateway: CurrentGateway,
+    observe: Observe,
+    remembered: Remembered,
+) {
     let (mut enforced, mut applied) = (gateway.enforced(), cluster.applied());
     let mut ticker = crate::runtime::aligned_ticker(super::TICK);
     let (mut unrecorded, mut half_revoked_names) = (None::<Unrecorded>, Vec::new());
@@ -158,6 +181,7 @@ pub(super) async fn watch(cluster: Cluster, gateway: CurrentGateway, observe: Ob
                     (unrecorded, half_revoked_names, is_uncompared) = run_blocking(find).await.unwrap_or_default();
                     observe.check(HealthCode::CertificatesUncompared, is_uncompared, || UNCOMPARED.to_owned());
                 }
+                remembered.lock().clone_from(&unrecorded);
                 report(&observe, &unrecorded.as_ref().map(Unrecorded::holders).unwrap_or_default(), &half_revoked_names);
                 (needs_tunnels, needs_records, needs_report) = (false, false, false);
             }

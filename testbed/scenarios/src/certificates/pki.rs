@@ -217,7 +217,21 @@ fn check_late_handover(cluster: &Cluster, edge: Edge, dir: &str) -> Result {
     expect("pontoon user enable carol", &[])?;
     client.initiate("carol")?;
     expect("pontoon pki revoke carol", &[])?;
-    wait_no_sas(&client, cluster.node(edge), CLOSE_TIMEOUT)
+    wait_no_sas(&client, cluster.node(edge), CLOSE_TIMEOUT)?;
+
+    // A copy of the directory that is lost has issued a certificate, which only its login shows.
+    let issue = "pontoon --socket /nonexistent pki issue lost --dir stray";
+    expect(
+        &format!("cp -r {dir} stray; rm stray/in-cluster; {issue}; mv stray/lost.* {dir}; rm -r stray"),
+        &[],
+    )?;
+    let own = Some(Issued { certificate: read("lost.pem")?, key: read("lost.key")? });
+    client.load(&Connection { own, ca: Some(read("ca.pem")?), ..Connection::client("lost") })?;
+    client.initiate("lost")?;
+    cluster.node(edge).wait_health("certificates-unrecorded", Some("lost"), TIMEOUT)?;
+    expect("pontoon terminate --peer lost; pontoon pki revoke lost", &["revoked by"])?;
+    ensure!(client.initiate("lost").is_err(), "the revoked certificate has logged in");
+    cluster.node(edge).wait_health("certificates-unrecorded", None, TIMEOUT)
 }
 
 /// Adds a CA without `key` to `base`. Only its CRL file has its revocations, so a rollback must not drop that file.

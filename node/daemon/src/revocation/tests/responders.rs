@@ -152,6 +152,10 @@ async fn failed_responder_is_asked_again_without_a_login() {
     updater.responder(&root, &broken, |it| it.next = Instant::now());
     refresh(updater.shared.clone()).await;
     assert_eq!(requests.lock().len(), 2);
+    record(&updater.shared, &link(&root), None);
+    updater.responder(&root, &broken, |it| it.on_answer(Instant::now()));
+    refresh(updater.shared.clone()).await;
+    assert_eq!(requests.lock().len(), 3, "once it has answered another login");
 }
 
 #[tokio::test]
