@@ -314,6 +314,10 @@ impl Context {
             ..error
         };
         self.out.document(body, human, rows).map_err(committed)?;
+        // The rows have no place for them.
+        if self.out.format == node_api::output::Format::Tsv && !unanswered.is_empty() {
+            self.out.warn(user::text::unanswered(unanswered).trim_end());
+        }
         let late =
             unanswered.iter().filter(|it| it.still_serving).map(|it| format!("{}: {}", it.node, it.why));
         let late: Vec<String> = late.collect();

@@ -80,8 +80,8 @@ pub fn execute(args: ImportArgs, context: &Context) -> Result<Exit, UserError> {
     })?;
     let passwords = done.added.iter().filter_map(|name| passwords.remove_entry(name)).collect();
     let done = UsersImported { passwords, ..done };
-    let awaited = if done.updated.is_empty() { &[][..] } else { &done.unanswered };
-    context.finish_change((&done, awaited), text, rows)
+    let awaited = super::awaited(&done.unanswered, !done.updated.is_empty());
+    context.finish_change((&done, &awaited), text, rows)
 }
 
 fn read(file: &Path) -> Result<Secret, String> {

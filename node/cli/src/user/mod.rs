@@ -16,7 +16,7 @@ use crypto::mschapv2::PasswordHash;
 use ipsec::policy::{UserName, check_group_name};
 use node_api::error::{Exit, UserError};
 use node_api::output::shell_quoted;
-use node_api::{Expiry, UserAction, UserChanged, UserSettings, Users};
+use node_api::{Expiry, Unanswered, UserAction, UserChanged, UserSettings, Users};
 use node_control::call;
 use node_control::call::CLOSE_TUNNEL;
 use node_control::wire::HexSecret;
@@ -123,8 +123,14 @@ pub fn execute(command: UserCommand, context: &Context) -> Result<Exit, UserErro
         })?,
         UserCommand::List => return list(context),
     };
-    let awaited = if changed.action == UserAction::Add { &[][..] } else { &changed.unanswered };
-    context.finish_change((&changed, awaited), text::changed, text::changed_rows)
+    let awaited = awaited(&changed.unanswered, changed.action != UserAction::Add);
+    context.finish_change((&changed, &awaited), text::changed, text::changed_rows)
+}
+
+/// A change that only adds users has not failed because a running node lacks it.
+fn awaited(unanswered: &[Unanswered], may_withdraw: bool) -> Vec<Unanswered> {
+    let node = |it: &Unanswered| Unanswered { still_serving: it.still_serving && may_withdraw, ..it.clone() };
+    unanswered.iter().map(node).collect()
 }
 
 /// Adds or updates a user. With `needs_password`, asks for the password unless an option supplies it.

@@ -60,23 +60,28 @@ impl Sheet {
         }
         let absent = ignored.iter().filter(|heading| !header.has(heading));
         sheet.warnings.extend(absent.map(|heading| format!("there is no column {heading:?} to ignore")));
-        let mut lines = HashMap::new();
+        let (mut lines, mut len) = (HashMap::new(), 0);
         for (line, row) in rows {
             let mut warn = |warning: &str| sheet.warnings.push(format!("line {line}: {warning}"));
             match user(&header.columns, row, &mut warn)
                 .map(|user| (lines.insert(user.name.clone(), line), user))
             {
-                Ok((None, user)) => sheet.users.push(user),
+                Ok((None, user)) => {
+                    // Each text takes two bytes more in the command.
+                    let texts = user.settings.groups.iter().flatten().chain([&user.name]);
+                    len += texts.map(|text| text.len() + 2).sum::<usize>();
+                    if len > USERS_COMMAND_LEN_MAX {
+                        return Err(format!(
+                            "its names and groups exceed {USERS_COMMAND_LEN_MAX} bytes; split it"
+                        ));
+                    }
+                    sheet.users.push(user);
+                }
                 Ok((Some(first), _)) => {
                     sheet.errors.push(format!("line {line}: the name is also in line {first}"))
                 }
                 Err(error) => sheet.errors.push(format!("line {line}, {error}")),
             }
-        }
-        let groups = sheet.users.iter().flat_map(|user| user.settings.groups.iter().flatten());
-        let names = sheet.users.iter().map(|user| &user.name).chain(groups);
-        if names.map(String::len).sum::<usize>() > USERS_COMMAND_LEN_MAX {
-            return Err(format!("its names and groups exceed {USERS_COMMAND_LEN_MAX} bytes; split it"));
         }
         Ok(sheet)
     }

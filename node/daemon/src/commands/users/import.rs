@@ -1,6 +1,7 @@
 //! `pontoon user import` in the daemon: adds and updates many users in one log entry.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use ipsec::policy::{Gateway, UserName};
 use ipsec::types::Millis;
@@ -98,23 +99,50 @@ fn prepare(
         changes.push(validate(change, state, &connections, now)?);
     }
     done.notices = unknown_groups(&changes, gateway);
+    let changes = owners_first(changes, state);
     let changes = [releases(&changes, state, now), changes].concat();
     if changes.len() > USERS_PER_COMMAND_MAX {
-        return Err(too_large().why("a user counts twice if an earlier row takes the user's fixed address"));
+        return Err(too_large().why("one user of each group that exchanges fixed addresses counts twice"));
     }
     let command = Command::ChangeUsers(changes);
     if command.encode().len() > USERS_COMMAND_LEN_MAX { Err(too_large()) } else { Ok((command, done)) }
+}
+
+/// Moves the row of a fixed address's owner before the row that takes the address, except within a cycle.
+fn owners_first(changes: Vec<ChangeUser>, state: &State) -> Vec<ChangeUser> {
+    let mut owners = BTreeMap::new();
+    for (row, change) in changes.iter().enumerate() {
+        owners.extend(
+            state.users().get(&change.name).iter().flat_map(|old| &old.addresses).map(|ip| (*ip, row)),
+        );
+    }
+    let mut pending = Vec::from_iter(changes.into_iter().map(Some));
+    let (mut ordered, mut waiting) = (Vec::new(), Vec::new());
+    for first in 0..pending.len() {
+        waiting.extend(pending[first].take());
+        while let Some(last) = waiting.last() {
+            let mut rows = new_addresses(last).into_iter().flatten().filter_map(|ip| owners.get(ip));
+            match rows.find_map(|row| pending[*row].take()) {
+                Some(owner) => waiting.push(owner),
+                None => ordered.extend(waiting.pop()),
+            }
+        }
+    }
+    ordered
+}
+
+fn new_addresses(change: &ChangeUser) -> Option<&Vec<IpAddr>> {
+    match &change.action {
+        Action::Add { addresses, .. } | Action::Update { addresses: Some(addresses), .. } => Some(addresses),
+        _ => None,
+    }
 }
 
 /// Returns the changes that free the fixed addresses which a row takes before the row of their owner replaces them.
 fn releases(changes: &[ChangeUser], state: &State, at: Millis) -> Vec<ChangeUser> {
     let (mut taken, mut releases) = (BTreeSet::new(), Vec::new());
     for change in changes {
-        let (Action::Add { addresses, .. } | Action::Update { addresses: Some(addresses), .. }) =
-            &change.action
-        else {
-            continue;
-        };
+        let Some(addresses) = new_addresses(change) else { continue };
         if state
             .users()
             .get(&change.name)
