@@ -103,7 +103,7 @@ fn drain(env: &TestEnv) -> Result {
     fixture.cluster.stop(second)?;
     wait_moved(&fixture, &sa)?;
     wait_all_alive(&probes, Instant::now(), TIMEOUT)?;
-    loss.finish(env, &fixture.cluster, probes)?;
+    loss.finish_after_move(env, &fixture, probes)?;
     check.finish(env, &fixture, REKEYS).map(drop)
 }
 
