@@ -28,7 +28,7 @@ use crate::suite::{Selection, Suite};
 use crate::{compose, distributions, fuzz, mutants, package, spec, tools};
 
 /// Simulations in which a majority needs a voter that has rebooted.
-const REBOOT_RUNS: [&str; 5] = [
+const REBOOT_RUNS: [&str; 6] = [
     // The leader has restarted.
     "12039 --liveness --storm 4",
     // Its heartbeats keep a majority of five, which cannot commit.
@@ -39,6 +39,8 @@ const REBOOT_RUNS: [&str; 5] = [
     "21193 --single-fault",
     // A node with its own address keeps its tunnels while its disk stalls.
     "21670 --single-fault",
+    // A node restarts before the loss on its link is proven.
+    "23121 --single-fault",
 ];
 
 /// Filters for nextest. The first two can run beside other work.

@@ -67,11 +67,13 @@ struct LargeProbes {
 impl Link {
     /// Records the probe with this sender and number, which has arrived on `path`.
     pub fn on_probe(&mut self, path: usize, probe: (Incarnation, u64), round: u64) {
-        self.heard_at = Some(round);
+        let is_remembered = self.heard_at.replace(round).is_some_and(|at| round - at < u64::from(u128::BITS));
         let (incarnation, sequence) = probe;
         let Some((_, newest)) = self.newest.filter(|(known, _)| *known == incarnation) else {
-            let Link { heard_at, answered_at, .. } = *self;
-            *self = Link { newest: Some(probe), heard_at, answered_at, ..Link::default() };
+            // A restart of the peer's process does not repair the link.
+            let Link { heard_at, answered_at, excused, .. } = *self;
+            let missing = if is_remembered { self.missing } else { Default::default() };
+            *self = Link { newest: Some(probe), heard_at, answered_at, missing, excused, ..Link::default() };
             return;
         };
         let distance = u32::try_from(sequence.abs_diff(newest)).unwrap_or(u32::MAX);
@@ -260,6 +262,16 @@ mod tests {
                 link.symptoms(*round) == Symptoms::NONE
             };
             assert_eq!((0..200).filter(|round| Some(*round) != lost).find(is_clean), Some(clean_from));
+        }
+    }
+
+    #[test]
+    fn loss_outlasts_a_quick_restart_of_the_peer() {
+        for (back_at, is_lossy) in [(110, true), (300, false)] {
+            let mut link = Link::default();
+            (0..=100).step_by(20).for_each(|round| link.on_probe(0, (Incarnation(1), round), round));
+            link.on_probe(0, (Incarnation(2), 0), back_at);
+            assert_eq!(link.symptoms(back_at).any(Symptoms::LOSS_IN), is_lossy);
         }
     }
 
