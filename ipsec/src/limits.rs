@@ -376,6 +376,8 @@ pub mod recovery {
     pub const RETRY_MS: u64 = 1_000;
     /// Refused rekeys after which a stale IKE SA is deleted.
     pub const IKE_REFUSALS_MAX: u32 = 5;
+    /// The wait after each. Waiting longer does not help: the peer refuses because of a request of its own, which we drop.
+    pub const IKE_REFUSAL_PAUSE_MS: u64 = 250;
     /// Requests to replace one stale Child SA after which it is deleted.
     pub const CHILD_REQUESTS_MAX: u32 = 10;
 }

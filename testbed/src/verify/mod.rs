@@ -28,7 +28,7 @@ use crate::suite::{Selection, Suite};
 use crate::{compose, distributions, fuzz, mutants, package, spec, tools};
 
 /// Simulations in which a majority needs a voter that has rebooted.
-const REBOOT_RUNS: [&str; 6] = [
+const REBOOT_RUNS: [&str; 7] = [
     // The leader has restarted.
     "12039 --liveness --storm 4",
     // Its heartbeats keep a majority of five, which cannot commit.
@@ -41,6 +41,8 @@ const REBOOT_RUNS: [&str; 6] = [
     "21670 --single-fault",
     // A node restarts before the loss on its link is proven.
     "23121 --single-fault",
+    // A client refuses the rekey after a new era.
+    "22247 --liveness --storm 4",
 ];
 
 /// Filters for nextest. The first two can run beside other work.

@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 use crate::datagram::Datagram;
 use crate::limits::recovery::{
-    CLOSING_TIMEOUT_MS, CROWDED_FROM, EXTENSION_MS, GAP_MIN, IKE_REFUSALS_MAX, INITIATOR_TIMEOUT_MS,
-    KEPT_PROBES, PROBE_INTERVAL_MS, RETRY_MS, TIMEOUT_MS,
+    CLOSING_TIMEOUT_MS, CROWDED_FROM, EXTENSION_MS, GAP_MIN, IKE_REFUSAL_PAUSE_MS, IKE_REFUSALS_MAX,
+    INITIATOR_TIMEOUT_MS, KEPT_PROBES, PROBE_INTERVAL_MS, RETRY_MS, TIMEOUT_MS,
 };
 use crate::record::{CloseReason, IkeRecord, Mobility, Outstanding, Phase, Purpose, Step};
 use crate::types::{MessageId, Millis};
@@ -101,7 +101,8 @@ impl StaleIke {
             // A rekey that succeeds is followed by another request in the same change.
             (Some(id), None) => {
                 self.search.answered(id);
-                (self.refusals, self.not_before) = (self.refusals + 1, now.after(RETRY_MS));
+                self.refusals += 1;
+                self.not_before = now.after(IKE_REFUSAL_PAUSE_MS);
             }
             _ => {}
         }
