@@ -56,4 +56,7 @@ pub struct ClusterCertificates {
     /// The CAs whose directories have given the cluster all their records. Absent before cluster version 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compared: Option<Vec<String>>,
+    /// Whether `certificates-uncompared` applies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_uncompared: bool,
 }

@@ -8,7 +8,7 @@ use super::Context;
 
 pub fn execute(context: &Context) -> Result<Exit, UserError> {
     let upgraded = context.call(call::Upgrade)?;
-    crate::pki::handover::after_upgrade(context);
+    crate::pki::comparison::after_upgrade(context);
     context.finish(&upgraded, text, |it| rows!(it => from, to))
 }
 

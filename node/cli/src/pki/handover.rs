@@ -4,7 +4,6 @@
 //!   the directory has the records ── a revision names its key ──> the cluster has them, also if the key leaves it again
 //! ```
 //!
-//! The cluster notes that it has all records at the first handover, or when `pki list --dir` names the directory.
 //! A directory that was handed over is used only while its cluster answers, and records there whatever it issues or revokes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +12,6 @@ use std::path::{Path, PathBuf};
 
 use ipsec::policy::Gateway;
 use node_api::error::UserError;
-use node_api::output::counted;
 use node_api::{CertificateKind, ClusterCertificates};
 use node_config::{GatewaySource, node_toml};
 use node_control::{call, is_unknown_request};
@@ -22,8 +20,8 @@ use node_pki::{files, record};
 use raft_state::IssuedCertificate;
 
 use super::missed::Missed;
-use super::now_s;
 use super::store::{DEFAULT_DIR, TIMEOUT, list};
+use super::{comparison, now_s};
 use crate::Context;
 
 /// The records in one call, well within the limits of a request.
@@ -87,8 +85,8 @@ pub fn around_apply<T>(
     // This revision may drop the CRL, so no revocation is held back.
     let has_sent = to_cluster(&records, &known, context)?;
     // Otherwise this may be one of several directories, or a copy.
-    if !has_ca(&known, &issuer) && directory::is_original(dir) && mark_compared(&issuer, &known, context) {
-        note_comparison(dir, records.len(), context);
+    if !has_ca(&known, &issuer) && directory::is_original(dir) && comparison::mark(&issuer, &known, context) {
+        comparison::note(dir, records.len(), context);
     }
     // The mark goes first, because the revision may be committed although this command is interrupted or fails.
     let was_marked = files::exists(&dir.join(IN_CLUSTER));
@@ -114,23 +112,6 @@ pub fn exchange_with_defaults(context: &Context) {
     let dirs = [Path::new(DEFAULT_DIR), &of_setup].into_iter().filter_map(|dir| dir.canonicalize().ok());
     for dir in BTreeSet::from_iter(dirs).iter().filter(|dir| Directory::has_ca(dir)) {
         exchange_or_warn(dir, context);
-    }
-}
-
-/// Does what it can about the records that an earlier release has missed, and asks for the rest.
-pub fn after_upgrade(context: &Context) {
-    exchange_with_defaults(context);
-    let Ok(ClusterCertificates { issuer, certificates, compared: Some(compared), .. }) =
-        list(None, false, context)
-    else {
-        return;
-    };
-    if issuer
-        .into_iter()
-        .chain(certificates.into_iter().map(|it| it.issuer))
-        .any(|it| !compared.contains(&it))
-    {
-        context.out.warn("note: an earlier release may have missed certificates; run `pontoon pki list --dir DIR` with the CA's directory");
     }
 }
 
@@ -195,58 +176,6 @@ pub(super) fn exchange(
         warn_unless_copied(directory.record(&new, now_s()), context);
     }
     Ok(missed)
-}
-
-/// Ends `certificates-uncompared` after an `exchange` with a directory that the administrator has named, and says what to check.
-pub(super) fn complete_comparison(directory: &Directory, known: &ClusterCertificates, context: &Context) {
-    let issuer = hex::encode(directory.authority.id().0);
-    if !mark_compared(&issuer, known, context) {
-        return;
-    }
-    match directory.count_issued() {
-        0 => context.out.warn(&format!(
-            "warning: {} has issued nothing; if the CA has another directory, repeat this command with it",
-            directory.path.display()
-        )),
-        issued => note_comparison(&directory.path, issued, context),
-    }
-    let users = crate::user::all(context).map(|it| it.users).unwrap_or_default();
-    let users = BTreeSet::from_iter(users.into_iter().map(|it| it.name.to_ascii_lowercase()));
-    let valid = directory.records.iter().filter(|it| it.revoked_at.is_none() && it.expires_at >= now_s());
-    let names =
-        valid.filter(|it| !it.is_gateway).flat_map(|it| [&it.name].into_iter().chain(&it.alternative_names));
-    let names = names.map(|name| name.to_ascii_lowercase());
-    let names = Vec::from_iter(BTreeSet::from_iter(names.filter(|it| !users.contains(it))));
-    if !names.is_empty() {
-        context.out.warn(&format!(
-            "warning: these have a valid certificate, and are no managed users: {}; if you have removed or revoked one of \
-             them, run `pontoon pki revoke NAME`",
-            names.join(", ")
-        ));
-    }
-}
-
-fn note_comparison(dir: &Path, records: usize, context: &Context) {
-    context.out.warn(&format!(
-        "note: the cluster has {} from {}; if another copy of it has issued any, run `pontoon pki list --dir DIR`",
-        counted(records as u64, "record"),
-        dir.display()
-    ));
-}
-
-/// Returns whether the cluster has noted it only now.
-fn mark_compared(issuer: &str, known: &ClusterCertificates, context: &Context) -> bool {
-    if known.compared.as_ref().is_none_or(|all| all.iter().any(|it| it == issuer)) {
-        return false;
-    }
-    let marked = context.slow_call(call::MarkCompared { issuer: issuer.to_owned() }, TIMEOUT);
-    if let Err(error) = &marked {
-        context.out.warn(&format!(
-            "warning: the cluster has not noted the comparison of the records: {}",
-            error.what
-        ));
-    }
-    marked.is_ok()
 }
 
 /// The directory's copy outlasts a lost cluster, but a full disk must not block a revocation.

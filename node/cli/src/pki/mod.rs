@@ -1,5 +1,6 @@
 //! `pontoon pki`: creates a CA, and issues, renews, lists and revokes certificates.
 
+pub(super) mod comparison;
 pub(super) mod handover;
 mod missed;
 pub(super) mod outputs;

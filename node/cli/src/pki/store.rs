@@ -26,7 +26,7 @@ use raft_state::IssuedCertificate;
 use serde::Serialize;
 
 use super::missed::Missed;
-use super::{handover, now_s};
+use super::{comparison, handover, now_s};
 use crate::Context;
 
 pub const DEFAULT_DIR: &str = "pki";
@@ -98,7 +98,7 @@ impl Store {
         let exchange = |directory: &mut Directory, known: &ClusterCertificates| {
             let mut missed: Missed = handover::exchange(directory, known, context)?;
             if purpose == Purpose::List && dir.is_some() && missed.is_empty() {
-                handover::complete_comparison(directory, known, context);
+                comparison::complete(directory, known, context);
             }
             name.filter(|_| purpose == Purpose::Revoke).inspect(|name| missed.on_decision(name));
             missed.warn(&directory.path, context);
@@ -316,11 +316,8 @@ fn may_be_node(context: &Context) -> bool {
 }
 
 fn warn_of_missing_records(listed: &ClusterCertificates, purpose: Purpose, context: &Context) {
-    let is_uncompared = |issuer| listed.compared.iter().flatten().all(|it| it != issuer);
-    if purpose == Purpose::Revoke && listed.issuer.as_ref().is_some_and(is_uncompared) {
-        context
-            .out
-            .warn("note: the cluster may lack records of its CA's directory; `pontoon pki list --dir DIR` compares them");
+    if purpose == Purpose::Revoke {
+        comparison::warn_if_pending(listed, context);
     }
     if listed.authority.is_none() {
         context.out.warn("warning: the cluster no longer issues, and may have no record of newer certificates; add --dir DIR for the CA's directory");

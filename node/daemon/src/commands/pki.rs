@@ -14,7 +14,7 @@ use raft::state::{Command, IssuedCertificate, RecordCertificates, Refusal};
 
 use crate::cluster::propose::proposal_error;
 use crate::daemon::Daemon;
-use crate::revocation::unrecorded::{Unrecorded, half_revoked};
+use crate::revocation::unrecorded::{Unrecorded, half_revoked, is_uncompared};
 
 impl Handle<call::ListCertificates> for Daemon {
     async fn handle(&self, call: call::ListCertificates) -> ControlResult<ListReply> {
@@ -35,9 +35,9 @@ impl Handle<call::ListCertificates> for Daemon {
             let unrecorded =
                 policy.issuing_ca.as_ref().map(|ca| Unrecorded::update(earlier, &all, ca.id, true));
             let serials = half_revoked(&all, &policy.revocations).into_values().flatten();
-            (unrecorded, serials.map(hex::encode).collect())
+            (unrecorded, serials.map(hex::encode).collect(), is_uncompared(&all, &policy))
         };
-        let (unrecorded, revoked_by_crl) = blocking(find).await?;
+        let (unrecorded, revoked_by_crl, is_uncompared) = blocking(find).await?;
         let can_mark = state.check_supported(&Command::MarkCompared([0; 32])).is_ok();
         let listed = ClusterCertificates {
             authority: ca.map(|ca| ca.authority.clone()),
@@ -50,6 +50,7 @@ impl Handle<call::ListCertificates> for Daemon {
                 .map(|it| record::to_json(&it))
                 .collect(),
             revoked_by_crl,
+            is_uncompared,
             compared: can_mark.then(|| state.compared_cas().iter().map(hex::encode).collect()),
         };
         Ok(ListReply { listed })
