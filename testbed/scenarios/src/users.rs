@@ -279,9 +279,9 @@ fn import(cluster: &Cluster, node: &Pontoon) -> Result<String> {
     expect_exit(node, &command, USAGE, "--ignore-column Department")?;
     let again = node.json(&[&command[..], &["--ignore-column", "Department"]].concat())?;
     ensure!(again["updated"] == json!([ALICE, BOB]) && again["passwords"] == json!({}), "{again}");
-    // Bob takes the address before Alice's row gives it up, and then returns it.
-    for (first, second) in [(BOB, ALICE), (ALICE, BOB)] {
-        std::fs::write(&file, format!("name,address\n{first},{FIXED}\n{second},\n"))?;
+    // Bob takes the address before Alice's row gives it up. Then they exchange addresses.
+    for [of_bob, of_alice] in [[FIXED, "10.99.0.201"], ["10.99.0.201", FIXED], ["", FIXED]] {
+        std::fs::write(&file, format!("name,address\n{BOB},{of_bob}\n{ALICE},{of_alice}\n"))?;
         node.cli_ok(&command)?;
     }
     Ok(imported["passwords"][BOB].as_str().context("no generated password")?.to_owned())

@@ -70,6 +70,8 @@ fn issue_and_renew(env: &TestEnv) -> Result {
         let output = sh(&format!("pontoon config {command}"))?;
         ensure!(output.contains("has been replaced by the certificate in force"), "{output}");
     }
+    let output = sh("printf 'n\\n' | script -qec 'pontoon config apply bob/gateway.toml' /dev/null")?;
+    ensure!(output.contains("Go back to") && output.contains("no change"), "at a terminal: {output}");
     for (command, user) in
         [("apply bob/gateway.toml".to_owned(), "bob"), (format!("rollback {base}"), "carol")]
     {
