@@ -141,7 +141,7 @@ fn confirm_if_outdated(source: &GatewaySource, exact: bool, context: &Context) -
     let diff = preview(source, exact, context)?;
     let older = diff.older_certificates.join(", ");
     if !older.is_empty()
-        && asks(&format!("The certificate in force has replaced {older}. Go back to {older}? [y/N]"))?
+        && asks(&format!("{older} is older than the certificate in force. Go back to it? [y/N]"))?
     {
         return confirm_if_outdated(source, true, context);
     }

@@ -1,6 +1,7 @@
 //! Records in each revision which certificates the gateway has had, in which order, and how they came. That outlasts the history.
 //!
-//! A chain is *installed* if `config certificate` or `config edit` has set it. The administrator's file then lacks it.
+//! A chain is *installed* if `config certificate` or `config edit` has set it, or one that it renews. The
+//! administrator's usual file may then lack it.
 
 use crypto::Secret;
 use crypto::certificate::Certificate;
@@ -9,7 +10,7 @@ use ipsec::policy::Dialect;
 
 use crate::GatewaySource;
 use crate::model::Table;
-use crate::renewal::credential_files;
+use crate::renewal::{credential_files, is_renewal};
 use crate::source::PROVENANCE_MARKER;
 
 /// The most chains in the record. The oldest give way.
@@ -17,7 +18,7 @@ const CHAINS_MAX: usize = 1_024;
 
 type Fingerprint = [u8; 8];
 
-/// The gateway's chains, oldest first.
+/// The gateway's chains, in the order in which they first came into force.
 #[derive(Debug, Default)]
 pub(crate) struct Provenance(Vec<Entry>);
 
@@ -35,11 +36,25 @@ impl Provenance {
             return Provenance::stored_in(current);
         }
         // An earlier release has recorded nothing, so a command may have installed each chain.
-        let mut found = Provenance::default();
+        let (mut found, mut before) = (Provenance::default(), Vec::<Vec<Certificate>>::new());
         for same_files in history.chunk_by(|a, b| a.files == b.files).rev() {
-            same_files[0].chains().iter().for_each(|chain| found.add(Entry::of(chain, true)));
+            let chains = same_files[0].chains();
+            for chain in chains.iter().filter(|it| !before.contains(it)) {
+                // The oldest stored revision may have the renewal, and a later one the outdated file.
+                let entry = Entry::of(chain, true);
+                if before.iter().all(|it| it[0].valid.0 < chain[0].valid.0) {
+                    found.0.retain(|it| it.chain != entry.chain);
+                }
+                found.add(entry);
+            }
+            before = chains;
         }
         found
+    }
+
+    /// Returns whether the record begins with the first file of the cluster.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.0.first().is_none_or(|it| !it.is_installed)
     }
 
     /// Returns whether the gateway had `old` before `new`, or `None` if it has never had that certificate.
@@ -59,8 +74,9 @@ impl Provenance {
     }
 
     fn add(&mut self, entry: Entry) {
-        if self.0.iter().all(|it| it.chain != entry.chain) {
-            self.0.push(entry);
+        match self.0.iter_mut().find(|it| it.chain == entry.chain) {
+            Some(known) => known.is_installed |= entry.is_installed,
+            None => self.0.push(entry),
         }
     }
 
@@ -106,9 +122,9 @@ impl GatewaySource {
         record.0.splice(..0, outdated);
         let before = history.first().map(GatewaySource::chains).unwrap_or_default();
         for chain in self.chains() {
-            let entry = Entry::of(&chain, installs && !before.contains(&chain));
-            record.0.retain(|it| !entry.is_installed || it.chain != entry.chain);
-            record.add(entry);
+            let renews = |old: &Vec<Certificate>| record.is_installed(old) && is_renewal(&old[0], &chain[0]);
+            let is_installed = !before.contains(&chain) && (installs || before.iter().any(renews));
+            record.add(Entry::of(&chain, is_installed));
         }
         record.store_in(self);
     }
@@ -116,7 +132,7 @@ impl GatewaySource {
     /// Notes a chain that has given way, so that it counts as the oldest if the cluster has never had it.
     pub(crate) fn note_outdated(&mut self, chain: &[Certificate]) {
         let mut own = Provenance::stored_in(self);
-        own.add(Entry::of(chain, false));
+        own.add(Entry::of(chain, true));
         own.store_in(self);
     }
 

@@ -49,7 +49,14 @@ impl GatewaySource {
             let choices = [of(&|it| connections.contains(it)), of(&|it| sharing.contains(&it)), of(&is_gone)];
             let candidates = choices.into_iter().find(|it| !it.is_empty()).unwrap_or_default();
             if candidates.iter().any(|(chain, ..)| chain == applied) {
-                continue;
+                // One file cannot hold the renewal of only some of its connections.
+                let own = of(&|it| connections.contains(it));
+                let renewed =
+                    own.iter().find(|(chain, ..)| gives_way(applied, chain, &record, dropped_before_s));
+                let Some((.., names)) = renewed else { continue };
+                let why =
+                    format!("of the connections that name it, only {} has the renewal", names.join(", "));
+                return Err(misfit(chain_file, UserError::usage(why)));
             }
             let renewals = candidates
                 .into_iter()
@@ -78,13 +85,12 @@ impl GatewaySource {
         connection: Option<&str>,
     ) -> Result<GatewaySource, UserError> {
         let now_s = crate::crl_cache::local_time_s();
-        let is_valid = |it: &Certificate| (it.valid.0..=it.valid.1).contains(&now_s);
         let credential = Credential::from_pem(chain.as_bytes(), key.as_bytes());
         // The expired certificate of another connection must not keep this one from being renewed.
         self.substituted(
             [chain, key],
             connection,
-            credential.is_ok_and(|it| it.chain_at(now_s).all(is_valid)),
+            credential.is_ok_and(|it| it.chain_at(now_s).all(|it| it.is_valid_at(now_s))),
         )
     }
 
@@ -162,10 +168,11 @@ fn gives_way(
     let ends_outage = new.valid.1 < now_s && now_s <= old.valid.1;
     // A file that has changed the CA or the intermediates can change them back.
     let is_installed = record.is_installed(in_force);
-    let is_renewal = old != new && operator(old) == operator(new);
+    let is_renewal = is_renewal(old, new);
     // Without a record, it may have been replaced before the cluster was rebuilt, or long ago by an earlier release.
     let is_older = record.is_earlier(of_file, in_force).unwrap_or_else(|| {
-        let may_be_dropped = is_installed && dropped_before_s.is_some_and(|at| old.valid.0 < at);
+        let may_be_dropped =
+            is_installed && !record.is_complete() && dropped_before_s.is_some_and(|at| old.valid.0 < at);
         old.valid.0 < new.valid.0 && (may_be_dropped || is_renewal && old.valid.1 <= new.valid.1)
     });
     is_same_gateway && is_older && (is_installed || is_renewal) && !ends_outage
@@ -181,6 +188,10 @@ fn misfit(file: &str, error: UserError) -> UserError {
         .why(error.why.map_or(error.what.clone(), |why| format!("{}\n{why}", error.what)))
         .hint("pontoon config edit   (starts from the revision in force)")
         .hint("--accept-risk older-certificate")
+}
+
+pub(crate) fn is_renewal(old: &Certificate, new: &Certificate) -> bool {
+    old != new && operator(old) == operator(new)
 }
 
 /// Returns the organization in the name of the issuer, or else the whole name. A public CA alternates between intermediates.
@@ -293,14 +304,24 @@ mod tests {
         applied.note_provenance(from_ref(&current), false);
         assert_eq!(applied, current, "an unchanged file makes no revision");
 
-        let mut restored = old.clone();
-        restored.note_provenance(from_ref(&current), true);
-        let history = [restored, current.clone(), old];
+        let (mut mistaken, mut undone) = (old.clone(), current.clone());
+        mistaken.note_provenance(from_ref(&current), true);
+        undone.note_provenance(from_ref(&mistaken), false);
         assert_eq!(
-            current.keep_renewed(&history, None).unwrap(),
+            old.keep_renewed(&[undone], None).unwrap(),
             ["gw.pem"],
-            "an older one that was installed stays"
+            "after it was installed by mistake"
         );
+    }
+
+    #[test]
+    fn file_that_two_connections_share_is_refused_if_one_has_a_renewal() {
+        let mut old = stored(&[["a", "gw.pem", "gw.key"], ["b", "gw.pem", "gw.key"]], "");
+        let split = stored(&[["a", "gw.pem", "gw.key"], ["b", "both.pem", "both.pem"]], "");
+        let (split, files) = (GatewaySource { files: old.files.clone(), ..split }, with_all_files("").files);
+        let new = split.with_certificate(&files["gw.pem"], &files["gw.key"], Some("b")).unwrap();
+        let error = old.keep_renewed(&[new, split], None).unwrap_err();
+        assert!(error.to_string().contains("only b has the renewal"), "{error}");
     }
 
     #[test]

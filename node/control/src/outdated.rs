@@ -36,8 +36,8 @@ pub(crate) fn gains(changes: &[AccessChange]) -> Option<String> {
 
 pub(crate) fn kept_notice(file: &String) -> String {
     format!(
-        "{file} has been replaced by the certificate in force, which stays; to install {file} anyway, repeat the command with \
-         `--accept-risk older-certificate`"
+        "{file} is older than the certificate in force, which stays; to install {file} anyway, give `apply` or `rollback` the \
+         option `--accept-risk older-certificate`"
     )
 }
 
@@ -47,7 +47,10 @@ pub(crate) async fn keep_renewed<B: ConfigStore>(
     mut source: GatewaySource,
 ) -> ControlResult<(GatewaySource, Vec<String>)> {
     let Ok(current) = backend.config_source(None) else { return Ok((source, Vec::new())) };
-    if source.named_files().all(|(name, content)| current.source.files.get(name) == Some(content)) {
+    let is_stored = |(name, content)| {
+        source.toml == current.source.toml && current.source.files.get(name) == Some(content)
+    };
+    if source.named_files().all(is_stored) {
         return Ok((source, Vec::new()));
     }
     let history = history(backend);

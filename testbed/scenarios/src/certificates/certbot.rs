@@ -68,7 +68,7 @@ fn issue_and_renew(env: &TestEnv) -> Result {
     let base = &cluster.node(other).json(&["status"])?["config_revision"];
     for command in [format!("apply bob/gateway.toml --base {base}"), format!("rollback $(({base} - 2))")] {
         let output = sh(&format!("pontoon config {command}"))?;
-        ensure!(output.contains("has been replaced by the certificate in force"), "{output}");
+        ensure!(output.contains("is older than the certificate in force"), "{output}");
     }
     let output = sh("printf 'n\\n' | script -qec 'pontoon config apply bob/gateway.toml' /dev/null")?;
     ensure!(output.contains("Go back to") && output.contains("no change"), "at a terminal: {output}");
