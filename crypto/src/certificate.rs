@@ -205,7 +205,8 @@ impl Certificate {
         self.crl_urls.iter().flatten().filter(|url| is_http(url)).take(trust::URLS_MAX)
     }
 
-    fn is_valid_at(&self, now: i64) -> bool {
+    /// `now` is in Unix seconds.
+    pub fn is_valid_at(&self, now: i64) -> bool {
         (self.valid.0..=self.valid.1).contains(&now)
     }
 

@@ -244,6 +244,8 @@ impl CredentialDirs {
         let mut files = self.files(self.layout.certificates);
         files.extend(self.key_files());
         files.retain(|file| self.certificates(file).is_ok_and(|all| id.is_named_by(&all[0])));
+        let now_s = crate::crl_cache::local_time_s();
+        files.sort_by_cached_key(|file| !self.certificates(file).is_ok_and(|all| all[0].is_valid_at(now_s)));
         let found = files.into_iter().map(|file| self.with_key(file)).reduce(Result::or);
         found.unwrap_or_else(|| {
             let text = format!("no certificate contains the identity {id}{}", self.unusable_keys());
@@ -303,7 +305,12 @@ impl CredentialDirs {
         let authorities = self.certificates_in(&self.authorities());
         let now_s = crate::crl_cache::local_time_s();
         // A valid root ends the chain before an expired certificate of the same CA from an older root extends it.
-        let rank = |it: &Certificate| (!(it.valid.0..=it.valid.1).contains(&now_s), it.is_self_issued());
+        let rank = |it: &Certificate| (!it.is_valid_at(now_s), it.is_self_issued());
+        for ca in chain.iter_mut().skip(1).filter(|ca| !ca.is_valid_at(now_s)) {
+            let is_renewal =
+                |it: &&Certificate| IssuerId::of(it) == IssuerId::of(ca) && rank(it) == (false, false);
+            *ca = authorities.iter().find(is_renewal).unwrap_or(ca).clone();
+        }
         let has_expired_issuer =
             |it: &Certificate| authorities.iter().filter(|ca| it.names_issuer(ca)).map(|ca| rank(ca).0).min();
         while chain.len() < CHAIN_MAX

@@ -253,6 +253,19 @@ secrets {
     let chain = &beside_rekeyed.connections[0].credential().unwrap().chain;
     assert!(chain[0].is_issued_by(&chain[1]), "an intermediate with a new key is not taken");
 
+    let has_expired = |it: &mut rcgen::CertificateParams| it.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    let last_year = middle.issue_with("gateway", &["gw.example.org"], Key::P256, has_expired);
+    let by_identity = text.replace("certs = gw.pem", "");
+    let with_expired_issuer = own.certificate.clone() + &middle.certified_by("issuing", &root, has_expired);
+    let leftovers = [
+        ("swanctl.conf", &by_identity[..]),
+        ("x509/a-old.pem", &last_year.certificate),
+        ("private/old.key", &last_year.key),
+        ("x509/gw.pem", &with_expired_issuer),
+    ];
+    let beside_leftovers = loaded(&[&files[..], &leftovers].concat());
+    assert!(by_identity != text && beside_leftovers.gateway.is_some(), "{:?}", diagnose(&beside_leftovers));
+
     let without_key = diagnose(&loaded(&files[..5]));
     let expected = "3:15 file: no private key matches x509/gw.pem".to_owned();
     assert!(without_key.contains(&expected), "{without_key:?}");
