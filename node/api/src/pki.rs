@@ -44,7 +44,7 @@ pub struct ClusterCertificates {
     /// As in `CertificateRecord`.
     pub issuer: Option<String>,
     pub certificates: Vec<CertificateRecord>,
-    /// The peers that have connected with a certificate of this CA that has no record.
+    /// The peers that have connected with a certificate of these CAs that has no record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unrecorded: Vec<String>,
     /// Their certificates, as far as the logins have shown them.

@@ -49,6 +49,15 @@ pub fn from_json(record: &CertificateRecord) -> Result<IssuedCertificate, String
     Ok(converted)
 }
 
+/// Returns the name for the record of a certificate with which `peer_id` has logged in. A distinguished name stands for its common name.
+pub fn name_of_peer(peer_id: &str) -> String {
+    let name = peer_id.split(", ").find_map(|part| part.strip_prefix("CN=")).unwrap_or(peer_id);
+    let words = Vec::from_iter(name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty()));
+    let is_valid = |name: &String| check_request(&crate::request(name, CertificateKind::User)).is_ok();
+    let names = [name.to_owned(), words.join("-"), words.first().copied().unwrap_or_default().to_owned()];
+    names.into_iter().find(is_valid).unwrap_or_else(|| "unnamed".to_owned())
+}
+
 /// Returns the request for a successor with the same names and the default lifetime.
 pub fn renewal(record: &IssuedCertificate) -> CertificateRequest {
     let alternative_names = record.alternative_names.clone();
@@ -76,4 +85,21 @@ fn kind(record: &IssuedCertificate) -> CertificateKind {
 pub fn format_time(seconds: impl TryInto<u64>) -> String {
     let seconds = seconds.try_into().unwrap_or(0).min(TIME_MAX_S);
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_identity_gives_a_valid_name() {
+        for (peer_id, expected) in [
+            ("anna@example.org", "anna@example.org"),
+            ("O=Example, CN=ben", "ben"),
+            ("CN=Anna Smith, O=Example", "Anna-Smith"),
+            ("CN=\u{674e}", "unnamed"),
+        ] {
+            assert_eq!(name_of_peer(peer_id), expected);
+        }
+    }
 }

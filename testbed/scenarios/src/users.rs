@@ -280,7 +280,7 @@ fn import(cluster: &Cluster, node: &Pontoon) -> Result<String> {
     let again = node.json(&[&command[..], &["--ignore-column", "Department"]].concat())?;
     ensure!(again["updated"] == json!([ALICE, BOB]) && again["passwords"] == json!({}), "{again}");
     // Bob takes the address before Alice's row gives it up. Then they exchange addresses.
-    for [of_bob, of_alice] in [[FIXED, "10.99.0.201"], ["10.99.0.201", FIXED], ["", FIXED]] {
+    for [of_bob, of_alice] in [[FIXED, "10.99.0.2"], ["10.99.0.2", FIXED], ["", FIXED]] {
         std::fs::write(&file, format!("name,address\n{BOB},{of_bob}\n{ALICE},{of_alice}\n"))?;
         node.cli_ok(&command)?;
     }

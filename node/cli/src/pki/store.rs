@@ -104,6 +104,11 @@ impl Store {
             missed.warn(&directory.path, context);
             Ok::<Vec<_>, UserError>(missed.held_back().filter(|it| is_wanted(it)).cloned().collect())
         };
+        let presented = |known: &ClusterCertificates| {
+            Vec::from_iter(
+                known.presented.iter().filter_map(|it| record::from_json(it).ok()).filter(is_wanted),
+            )
+        };
         let (mut same_dir, mut held_back) = (None, Vec::new());
         if let Some(mut directory) = directory {
             let known = list_beside(&directory, purpose, context)?;
@@ -138,30 +143,32 @@ impl Store {
                     held_back = exchange(&mut directory, &known)?;
                 }
                 let records = Vec::from_iter(directory.records.iter().filter(|it| is_wanted(it)).cloned());
-                let backing = Backing::Directory { directory: Box::new(directory), is_shared };
-                return Ok(Store {
-                    backing,
-                    records: merged(&records, &held_back),
-                    held_back,
-                    presented: Vec::new(),
+                let mut presented = presented(&known);
+                presented.retain(|it| {
+                    hex::encode(it.issuer) == issuer
+                        && directory.records.iter().all(|own| own.serial != it.serial)
                 });
+                let backing = Backing::Directory { directory: Box::new(directory), is_shared };
+                return Ok(Store { backing, records: merged(&records, &held_back), held_back, presented });
             }
         }
         let with_hint =
             |error: UserError| error.hint("--dir DIR   (names the directory of a CA), or pontoon pki init");
-        let listed = list(name.filter(|_| purpose == Purpose::Issue), purpose != Purpose::List, context)
+        let mut listed = list(name.filter(|_| purpose == Purpose::Issue), purpose != Purpose::List, context)
             .map_err(|error| if error.exit == Exit::NoQuorum { error } else { with_hint(error) })?;
         if listed.authority.is_none() && listed.certificates.is_empty() {
             let why =
                 format!("no entry of the cluster's [authorities] has a key, and ./{DEFAULT_DIR} has none");
             return Err(with_hint(UserError::not_found("found no CA that can issue or revoke").why(why)));
         }
+        let is_revoked_now =
+            |it: &str| purpose == Purpose::Revoke && name.is_some_and(|name| name.eq_ignore_ascii_case(it));
+        listed.unrecorded.retain(|it| !is_revoked_now(it));
         warn_of_missing_records(&listed, purpose, context);
         let records = listed.certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();
         let records = Vec::from_iter(records.map_err(UserError::failed)?.into_iter().filter(is_wanted));
+        let presented = presented(&listed);
         let backing = Backing::Cluster { authority: listed.authority, dir: same_dir };
-        let presented = listed.presented.iter().filter_map(|it| record::from_json(it).ok());
-        let presented = presented.filter(is_wanted).collect();
         Ok(Store { backing, records: merged(&records, &held_back), held_back, presented })
     }
 

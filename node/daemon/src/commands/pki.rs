@@ -14,7 +14,7 @@ use raft::state::{Command, IssuedCertificate, RecordCertificates, Refusal};
 
 use crate::cluster::propose::proposal_error;
 use crate::daemon::Daemon;
-use crate::revocation::unrecorded::{Unrecorded, half_revoked, is_uncompared};
+use crate::revocation::unrecorded::{half_revoked, is_uncompared};
 
 impl Handle<call::ListCertificates> for Daemon {
     async fn handle(&self, call: call::ListCertificates) -> ControlResult<ListReply> {
@@ -30,10 +30,15 @@ impl Handle<call::ListCertificates> for Daemon {
         records.sort_by_key(|record| record.issued_at);
         let ca = gateway.issuing_ca.as_deref();
         let (all, policy) = (state.clone(), gateway.clone());
-        let earlier = self.unrecorded.lock().clone();
+        let mut unrecorded = self.unrecorded.lock().clone();
         let find = move || {
-            let unrecorded =
-                policy.issuing_ca.as_ref().map(|ca| Unrecorded::update(earlier, &all, ca.id, true));
+            let recorded = all.certificates().iter().map(|it| IssuerId(it.issuer));
+            unrecorded.update(
+                &all,
+                &policy,
+                recorded.chain(policy.issuing_ca.iter().map(|ca| ca.id)).collect(),
+            );
+            unrecorded.add_tunnels(&all);
             let serials = half_revoked(&all, &policy.revocations).into_values().flatten();
             (unrecorded, serials.map(hex::encode).collect(), is_uncompared(&all, &policy))
         };
@@ -43,12 +48,8 @@ impl Handle<call::ListCertificates> for Daemon {
             authority: ca.map(|ca| ca.authority.clone()),
             issuer: ca.map(|ca| ca.id).map(|IssuerId(id)| hex::encode(id)),
             certificates: records.into_iter().map(record::to_json).collect(),
-            unrecorded: unrecorded.iter().flat_map(Unrecorded::holders).collect(),
-            presented: unrecorded
-                .iter()
-                .flat_map(Unrecorded::records)
-                .map(|it| record::to_json(&it))
-                .collect(),
+            unrecorded: unrecorded.holders(),
+            presented: unrecorded.records().iter().map(record::to_json).collect(),
             revoked_by_crl,
             is_uncompared,
             compared: can_mark.then(|| state.compared_cas().iter().map(hex::encode).collect()),

@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crypto::certificate::{IssuerId, Revocations};
+use crypto::certificate::{IssuerId, PathLink, Revocations};
 use ipsec::policy::Gateway;
 use ipsec::record::IkeRecord;
 use node_api::text::abridged;
 use node_config::active::CurrentGateway;
 use node_config::crl_cache::local_time_s;
 use node_observe::{HealthCode, Observe};
+use node_pki::record::name_of_peer;
 use raft::blocking::run_blocking;
 use raft::state::{IssuedCertificate, State, Touched};
 use raft::{Applied, Cluster};
@@ -26,38 +27,32 @@ pub const UNCOMPARED: &str = "the cluster may lack certificates and revocations 
 /// The most certificates without a record that are remembered.
 const CERTIFICATES_MAX: usize = 1_000;
 
-/// The certificates from the cluster's CA that peers have presented, and that have no record. A peer that disconnects can come
-/// back, so its certificate stays.
-#[derive(Clone)]
+/// The certificates that peers have presented, and that have no record. A peer that disconnects can come back, so its certificate
+/// stays for as long as its CA is trusted.
+#[derive(Clone, Default)]
 pub struct Unrecorded {
-    issuer: IssuerId,
-    /// The holder of each serial number, and the Unix time at which its path expires.
-    holders: BTreeMap<Vec<u8>, (String, i64)>,
+    /// The CAs whose certificates are added.
+    issuers: BTreeSet<IssuerId>,
+    /// The name for the record of each, and the Unix time at which its path expires.
+    holders: BTreeMap<PathLink, (String, i64)>,
 }
 
 /// What `watch` has last reported.
-pub type Remembered = Arc<parking_lot::Mutex<Option<Unrecorded>>>;
+pub type Remembered = Arc<parking_lot::Mutex<Unrecorded>>;
 
 impl Unrecorded {
-    /// Visits all tunnels.
-    fn find(state: &State, issuer: IssuerId) -> Unrecorded {
-        let mut found = Unrecorded { issuer, holders: BTreeMap::new() };
-        state.records().for_each(|record| _ = found.on_tunnel(state, record));
-        found
-    }
-
     /// Returns the holders in alphabetical order.
     pub fn holders(&self) -> Vec<String> {
         let distinct: BTreeSet<&String> = self.holders.values().map(|(holder, _)| holder).collect();
         distinct.into_iter().cloned().collect()
     }
 
-    /// Returns records by which the certificates can be revoked. A distinguished name stands for its common name.
+    /// Returns records by which the certificates can be revoked.
     pub fn records(&self) -> Vec<IssuedCertificate> {
-        let record = |(serial, (holder, until)): (&Vec<u8>, &(String, i64))| IssuedCertificate {
-            issuer: self.issuer.0,
-            serial: serial.clone(),
-            name: holder.split(", ").find_map(|part| part.strip_prefix("CN=")).unwrap_or(holder).to_owned(),
+        let record = |(link, (name, until)): (&PathLink, &(String, i64))| IssuedCertificate {
+            issuer: link.issuer.0,
+            serial: link.serial.clone(),
+            name: name.clone(),
             alternative_names: Vec::new(),
             is_gateway: false,
             issued_at: u64::try_from(local_time_s()).unwrap_or(0),
@@ -67,26 +62,23 @@ impl Unrecorded {
         self.holders.iter().map(record).collect()
     }
 
-    /// Returns `earlier` without what has been recorded since, and with the present tunnels if `needs_tunnels`.
-    pub fn update(
-        earlier: Option<Unrecorded>,
-        state: &State,
-        issuer: IssuerId,
-        needs_tunnels: bool,
-    ) -> Unrecorded {
-        let Some(mut own) = earlier.filter(|it| it.issuer == issuer) else {
-            return Unrecorded::find(state, issuer);
-        };
-        state.certificates().iter().for_each(|it| _ = own.holders.remove(&it.serial));
-        if needs_tunnels {
-            own.holders.extend(
-                Unrecorded::find(state, issuer)
-                    .holders
-                    .into_iter()
-                    .take(CERTIFICATES_MAX - own.holders.len()),
-            );
+    /// Forgets what has been recorded since, or is no longer trusted. From now on, it adds the certificates of `issuers`.
+    pub fn update(&mut self, state: &State, gateway: &Gateway, issuers: BTreeSet<IssuerId>) {
+        self.issuers = issuers;
+        if !self.holders.is_empty() {
+            let trusted = trusted_cas(gateway);
+            self.holders.retain(|link, _| trusted.contains(&link.issuer));
+            let link =
+                |it: &IssuedCertificate| PathLink { issuer: IssuerId(it.issuer), serial: it.serial.clone() };
+            state.certificates().iter().for_each(|it| _ = self.holders.remove(&link(it)));
         }
-        own
+    }
+
+    /// Visits all tunnels.
+    pub fn add_tunnels(&mut self, state: &State) {
+        if !self.issuers.is_empty() {
+            state.records().for_each(|record| _ = self.on_tunnel(state, record));
+        }
     }
 
     /// Returns whether that has changed the holders.
@@ -98,11 +90,20 @@ impl Unrecorded {
     fn on_tunnel(&mut self, state: &State, record: &IkeRecord) -> bool {
         let Some(path) = &record.certified else { return false };
         let Some(link) = path.links.first() else { return false };
-        link.issuer == self.issuer
+        let is_new = self.issuers.contains(&link.issuer)
             && self.holders.len() < CERTIFICATES_MAX
             && state.certificates().of_sa(record).is_none()
-            && self.holders.insert(link.serial.clone(), (record.peer_id.to_string(), path.until)).is_none()
+            && !self.holders.contains_key(link);
+        if is_new {
+            self.holders.insert(link.clone(), (name_of_peer(&record.peer_id.to_string()), path.until));
+        }
+        is_new
     }
+}
+
+fn trusted_cas(gateway: &Gateway) -> BTreeSet<IssuerId> {
+    let stores = gateway.connections.iter().filter_map(|it| it.remote_auth.trust_store());
+    stores.flat_map(|store| store.certificates()).map(IssuerId::of).collect()
 }
 
 /// Returns whether the cluster has the key of a CA, or valid records of a trusted one, whose directory has never been compared with it.
@@ -110,9 +111,7 @@ pub fn is_uncompared(state: &State, gateway: &Gateway) -> bool {
     let now_s = u64::try_from(local_time_s()).unwrap_or(0);
     let valid = state.certificates().iter().filter(|it| it.revoked_at.is_none() && it.expires_at >= now_s);
     let mut cas = BTreeSet::from_iter(valid.map(|it| it.issuer));
-    let stores = gateway.connections.iter().filter_map(|it| it.remote_auth.trust_store());
-    let trusted = stores.flat_map(|store| store.certificates()).map(|it| IssuerId::of(it).0);
-    let in_use = trusted.filter(|ca| cas.remove(ca));
+    let in_use = trusted_cas(gateway).into_iter().map(|it| it.0).filter(|ca| cas.remove(ca));
     gateway.issuing_ca.iter().map(|ca| ca.id.0).chain(in_use).any(|ca| !state.compared_cas().contains(&ca))
 }
 
@@ -153,7 +152,7 @@ pub(super) async fn watch(
 ) {
     let (mut enforced, mut applied) = (gateway.enforced(), cluster.applied());
     let mut ticker = crate::runtime::aligned_ticker(super::TICK);
-    let (mut unrecorded, mut half_revoked_names) = (None::<Unrecorded>, Vec::new());
+    let (mut unrecorded, mut half_revoked_names) = (Unrecorded::default(), Vec::new());
     // The work is done at most once in a tick, and not again for each login.
     let (mut needs_tunnels, mut needs_records, mut needs_report) = (true, true, true);
     loop {
@@ -162,7 +161,9 @@ pub(super) async fn watch(
             notification = applied.recv() => match notification {
                 Ok(Applied::Command { touched, .. }) => {
                     needs_records |= touched.contains(&Touched::Certificates);
-                    let Some(unrecorded) = &mut unrecorded else { continue };
+                    if unrecorded.issuers.is_empty() {
+                        continue;
+                    }
                     let state = cluster.state();
                     needs_report |= touched.iter().filter(|it| unrecorded.on_applied(&state, it)).count() > 0;
                 }
@@ -171,9 +172,13 @@ pub(super) async fn watch(
             },
             _ = ticker.tick(), if needs_records || needs_report => {
                 if needs_records {
-                    let (state, policy, earlier) = (cluster.state(), Arc::clone(&gateway.load()), unrecorded.take());
+                    let (state, policy) = (cluster.state(), Arc::clone(&gateway.load()));
                     let find = move || {
-                        let unrecorded = policy.issuing_ca.as_ref().map(|ca| Unrecorded::update(earlier, &state, ca.id, needs_tunnels));
+                        // An offline directory issues without the cluster, so only the CA with a key is watched.
+                        unrecorded.update(&state, &policy, policy.issuing_ca.iter().map(|ca| ca.id).collect());
+                        if needs_tunnels {
+                            unrecorded.add_tunnels(&state);
+                        }
                         let names = Vec::from_iter(half_revoked(&state, &policy.revocations).into_keys());
                         (unrecorded, names, is_uncompared(&state, &policy))
                     };
@@ -182,7 +187,7 @@ pub(super) async fn watch(
                     observe.check(HealthCode::CertificatesUncompared, is_uncompared, || UNCOMPARED.to_owned());
                 }
                 remembered.lock().clone_from(&unrecorded);
-                report(&observe, &unrecorded.as_ref().map(Unrecorded::holders).unwrap_or_default(), &half_revoked_names);
+                report(&observe, &unrecorded.holders(), &half_revoked_names);
                 (needs_tunnels, needs_records, needs_report) = (false, false, false);
             }
         }
