@@ -1,7 +1,9 @@
-//! Records in each revision which certificates the gateway has had, in which order, and how they came. That outlasts the history.
+//! Records in each revision which certificates those of the gateway have superseded. That outlasts the history.
 //!
-//! A chain is *installed* if `config certificate` or `config edit` has set it, or one that it renews. The
-//! administrator's usual file may then lack it.
+//! When a connection's chain changes, the new one follows the old one and all that this had followed. It *supersedes* those that
+//! the administrator's file may still have: all of them if a command has bypassed the file, or else the one that it renews.
+
+use std::collections::BTreeMap;
 
 use crypto::Secret;
 use crypto::certificate::Certificate;
@@ -10,23 +12,44 @@ use ipsec::policy::Dialect;
 
 use crate::GatewaySource;
 use crate::model::Table;
-use crate::renewal::{credential_files, is_renewal};
+use crate::renewal::{credential_files, is_renewal, is_same_gateway};
 use crate::source::PROVENANCE_MARKER;
 
-/// The most chains in the record. The oldest give way.
-const CHAINS_MAX: usize = 1_024;
+/// The most entries in the record. The oldest give way.
+const ENTRIES_MAX: usize = 1_024;
+
+/// A CA may backdate a certificate by this much.
+const BACKDATING_S: i64 = 86_400;
 
 type Fingerprint = [u8; 8];
 
-/// The gateway's chains, in the order in which they first came into force.
+/// Stands for the certificates in the revisions that an earlier release has dropped.
+const UNKNOWN: Fingerprint = [0; 8];
+
+/// The chain of each connection.
+type Chains = BTreeMap<String, Vec<Certificate>>;
+
+/// Oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Provenance(Vec<Entry>);
 
 #[derive(Clone, Copy, Debug)]
 struct Entry {
+    in_force: Fingerprint,
+    /// What it follows.
     leaf: Fingerprint,
     chain: Fingerprint,
-    is_installed: bool,
+    is_superseded: bool,
+}
+
+/// What has made a revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    File,
+    /// `config certificate` or `config edit`.
+    Command,
+    /// An earlier release, which has not recorded that.
+    Unknown,
 }
 
 impl Provenance {
@@ -35,81 +58,101 @@ impl Provenance {
         if let Some(current) = history.first().filter(|it| it.dialect() >= Dialect::V6) {
             return Provenance::stored_in(current);
         }
-        // An earlier release has recorded nothing, so a command may have installed each chain.
-        let (mut found, mut before) = (Provenance::default(), Vec::<Vec<Certificate>>::new());
-        for same_files in history.chunk_by(|a, b| a.files == b.files).rev() {
-            let chains = same_files[0].chains();
-            for chain in chains.iter().filter(|it| !before.contains(it)) {
-                // The oldest stored revision may have the renewal, and a later one the outdated file.
-                let entry = Entry::of(chain, true);
-                if before.iter().all(|it| it[0].valid.0 < chain[0].valid.0) {
-                    found.0.retain(|it| it.chain != entry.chain);
-                }
-                found.add(entry);
-            }
-            before = chains;
+        let mut revisions = history.chunk_by(|a, b| a.files == b.files).rev().map(|it| it[0].chains());
+        let mut before = revisions.next().unwrap_or_default();
+        let mut record = Provenance::default();
+        for in_force in before.values().map(|it| fingerprint(it)) {
+            record.add(Entry { in_force, leaf: UNKNOWN, chain: UNKNOWN, is_superseded: true });
         }
-        found
+        for after in revisions {
+            record.follow(&before, &after, Origin::Unknown);
+            record.keep_only(&after);
+            before = after;
+        }
+        record
     }
 
-    /// Returns whether the record begins with the first file of the cluster.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.0.first().is_none_or(|it| !it.is_installed)
+    pub fn supersedes(&self, new: &[Certificate], old: &[Certificate]) -> bool {
+        self.entries(new, old).any(|it| it.is_superseded)
     }
 
-    /// Returns whether the gateway had `old` before `new`, or `None` if it has never had that certificate.
-    pub(crate) fn is_earlier(&self, old: &[Certificate], new: &[Certificate]) -> Option<bool> {
-        let position = |chain: &[Certificate]| {
-            let wanted = Entry::of(chain, false);
-            let exact = self.0.iter().position(|it| it.chain == wanted.chain);
-            // A further chain for a certificate in force is new, but does not make a replaced certificate new.
-            exact.or_else(|| self.0.iter().position(|it| it.leaf == wanted.leaf).filter(|_| old[0] != new[0]))
-        };
-        Some(position(old)? < position(new).unwrap_or(usize::MAX))
+    /// Returns whether `chain` may have superseded further certificates under an earlier release.
+    pub fn is_incomplete(&self, chain: &[Certificate]) -> bool {
+        let in_force = fingerprint(chain);
+        self.0.iter().any(|it| it.in_force == in_force && it.chain == UNKNOWN)
     }
 
-    pub(crate) fn is_installed(&self, chain: &[Certificate]) -> bool {
-        let wanted = Entry::of(chain, true).chain;
-        self.0.iter().any(|it| it.is_installed && it.chain == wanted)
+    /// Returns the entries by which `new` follows `old`.
+    fn entries(&self, new: &[Certificate], old: &[Certificate]) -> impl Iterator<Item = &Entry> {
+        let [in_force, leaf, chain] = [new, &old[..1], old].map(fingerprint);
+        // A further chain for a certificate in force is new, but does not make a superseded certificate new.
+        let is_same_leaf = old[0] == new[0];
+        self.0.iter().filter(move |it| {
+            it.in_force == in_force && (it.chain == chain || it.leaf == leaf && !is_same_leaf)
+        })
+    }
+
+    fn follow(&mut self, before: &Chains, after: &Chains, origin: Origin) {
+        let mut added = Vec::new();
+        for (old, new) in changes(before, after) {
+            let [in_force, leaf, chain] = [new, &old[..1], old].map(fingerprint);
+            let (goes_back, newer_by_s) =
+                (self.entries(old, new).next().is_some(), new[0].valid.0 - old[0].valid.0);
+            let bypasses_file = match origin {
+                Origin::File => false,
+                Origin::Command => true,
+                // That release let an outdated file bring back an old certificate.
+                Origin::Unknown => newer_by_s > if goes_back { 0 } else { -BACKDATING_S },
+            };
+            let inherited = self.0.iter().filter(|it| it.in_force == chain && it.chain != in_force);
+            added.extend(inherited.map(|it| Entry {
+                in_force,
+                is_superseded: it.is_superseded || bypasses_file,
+                ..*it
+            }));
+            let is_superseded = bypasses_file || newer_by_s >= 0 && is_renewal(&old[0], &new[0]);
+            added.extend((bypasses_file || !goes_back).then_some(Entry {
+                in_force,
+                leaf,
+                chain,
+                is_superseded,
+            }));
+        }
+        added.into_iter().for_each(|entry| self.add(entry));
     }
 
     fn add(&mut self, entry: Entry) {
-        match self.0.iter_mut().find(|it| it.chain == entry.chain) {
-            Some(known) => known.is_installed |= entry.is_installed,
+        match self.0.iter_mut().find(|it| (it.in_force, it.chain) == (entry.in_force, entry.chain)) {
+            Some(known) => known.is_superseded |= entry.is_superseded,
             None => self.0.push(entry),
         }
     }
 
+    fn keep_only(&mut self, chains: &Chains) {
+        let in_force = Vec::from_iter(chains.values().map(|it| fingerprint(it)));
+        self.0.retain(|it| in_force.contains(&it.in_force));
+    }
+
     fn stored_in(source: &GatewaySource) -> Provenance {
+        let decode = |bytes: &[u8; 25]| {
+            let (all, flag) = bytes.as_chunks();
+            Entry { in_force: all[0], leaf: all[1], chain: all[2], is_superseded: flag == [1] }
+        };
         let bytes = source.files.get(PROVENANCE_MARKER).map_or(&[][..], Secret::as_bytes);
-        Provenance(bytes.as_chunks().0.iter().map(Entry::decode).collect())
+        Provenance(bytes.as_chunks().0.iter().map(decode).collect())
     }
 
     fn store_in(&self, source: &mut GatewaySource) {
         source.files.remove(PROVENANCE_MARKER);
         if !self.0.is_empty() && source.dialect() >= Dialect::V6 {
-            let newest = &self.0[self.0.len().saturating_sub(CHAINS_MAX)..];
-            let bytes = Vec::from_iter(newest.iter().flat_map(Entry::encode));
-            source.files.insert(PROVENANCE_MARKER.to_owned(), Secret::from(bytes));
+            let newest = &self.0[self.0.len().saturating_sub(ENTRIES_MAX)..];
+            let encode =
+                |it: &Entry| [&it.in_force[..], &it.leaf, &it.chain, &[it.is_superseded.into()]].concat();
+            source.files.insert(
+                PROVENANCE_MARKER.to_owned(),
+                Secret::from(Vec::from_iter(newest.iter().flat_map(encode))),
+            );
         }
-    }
-}
-
-impl Entry {
-    fn of(chain: &[Certificate], is_installed: bool) -> Entry {
-        let fingerprint = |all: &[Certificate]| {
-            sha256(&Vec::from_iter(all.iter().map(Certificate::as_der))).as_chunks().0[0]
-        };
-        Entry { leaf: fingerprint(&chain[..1]), chain: fingerprint(chain), is_installed }
-    }
-
-    fn encode(&self) -> Vec<u8> {
-        [&self.leaf[..], &self.chain, &[u8::from(self.is_installed)]].concat()
-    }
-
-    fn decode(bytes: &[u8; 17]) -> Entry {
-        let (fingerprints, flag) = bytes.as_chunks();
-        Entry { leaf: fingerprints[0], chain: fingerprints[1], is_installed: flag == [1] }
     }
 }
 
@@ -117,34 +160,46 @@ impl GatewaySource {
     /// Continues the record of `history`, which is as for `Provenance::of`. A change that `installs` has bypassed the file.
     pub fn note_provenance(&mut self, history: &[GatewaySource], installs: bool) {
         let mut record = Provenance::of(history);
-        let is_unknown = |own: &Entry| record.0.iter().all(|it| it.chain != own.chain);
-        let outdated = Vec::from_iter(Provenance::stored_in(self).0.into_iter().filter(is_unknown));
-        record.0.splice(..0, outdated);
-        let before = history.first().map(GatewaySource::chains).unwrap_or_default();
-        for chain in self.chains() {
-            let renews = |old: &Vec<Certificate>| record.is_installed(old) && is_renewal(&old[0], &chain[0]);
-            let is_installed = !before.contains(&chain) && (installs || before.iter().any(renews));
-            record.add(Entry::of(&chain, is_installed));
-        }
+        let (before, after) = (history.first().map(GatewaySource::chains).unwrap_or_default(), self.chains());
+        record.follow(&before, &after, if installs { Origin::Command } else { Origin::File });
+        // A rollback has the record of its own revision.
+        Provenance::stored_in(self).0.into_iter().for_each(|entry| record.add(entry));
+        record.keep_only(&after);
         record.store_in(self);
     }
 
-    /// Notes a chain that has given way, so that it counts as the oldest if the cluster has never had it.
-    pub(crate) fn note_outdated(&mut self, chain: &[Certificate]) {
-        let mut own = Provenance::stored_in(self);
-        own.add(Entry::of(chain, true));
-        own.store_in(self);
+    fn chains(&self) -> Chains {
+        let (model, mut found) = (Table::parse(&self.toml).0, Chains::new());
+        for ([file, _], connections) in credential_files(&model) {
+            let Some(chain) = self.files.get(file).and_then(chain_of) else { continue };
+            found.extend(connections.into_iter().map(|name| (name.to_owned(), chain.clone())));
+        }
+        found
     }
+}
 
-    /// Returns the certificates of each `local.cert`. None is empty.
-    fn chains(&self) -> Vec<Vec<Certificate>> {
-        let (model, _) = Table::parse(&self.toml);
-        let files = credential_files(&model).into_keys().filter_map(|[chain, _]| self.files.get(chain));
-        files.filter_map(chain_of).collect()
+/// Returns the distinct pairs of a connection's old and new chain. A new connection may be one that was renamed.
+fn changes<'a>(before: &'a Chains, after: &'a Chains) -> Vec<(&'a [Certificate], &'a [Certificate])> {
+    let mut gone =
+        Vec::from_iter(before.iter().filter(|(name, _)| !after.contains_key(*name)).map(|(_, old)| old));
+    gone.dedup();
+    let mut pairs = Vec::new();
+    for (name, new) in after {
+        for old in before.get(name).map_or_else(|| gone.clone(), |old| vec![old]) {
+            let pair = (&old[..], &new[..]);
+            if old != new && !pairs.contains(&pair) && is_same_gateway(&old[0], &new[0]) {
+                pairs.push(pair);
+            }
+        }
     }
+    pairs
 }
 
 /// Returns the certificates of a PEM file, if it has any.
 pub(crate) fn chain_of(file: &Secret) -> Option<Vec<Certificate>> {
     Certificate::from_pem(file.as_bytes()).ok().filter(|it| !it.is_empty())
+}
+
+fn fingerprint(chain: &[Certificate]) -> Fingerprint {
+    sha256(&Vec::from_iter(chain.iter().map(Certificate::as_der))).as_chunks().0[0]
 }

@@ -33,6 +33,16 @@ impl GatewaySource {
                 in_force.extend(chain_of(chain).map(|parsed| (parsed, chain, key, names)));
             }
         }
+        let now_s = crate::crl_cache::local_time_s();
+        let gives_way = |old: &[Certificate], new: &[Certificate]| {
+            let is_in_use = in_force.iter().any(|(chain, ..)| chain == old);
+            let dropped_before_s = dropped_before_s.filter(|_| record.is_incomplete(new));
+            let ends_outage = new[0].valid.1 < now_s && now_s <= old[0].valid.1;
+            (record.supersedes(new, old)
+                || !is_in_use && seems_superseded(&old[0], &new[0], dropped_before_s))
+                && is_same_gateway(&old[0], &new[0])
+                && !ends_outage
+        };
         let named = credential_files(&model);
         let is_gone = |name: &&str| !named.values().any(|names| names.contains(name));
         let chains = Vec::from_iter(named.iter().filter_map(|([chain_file, _], connections)| {
@@ -51,26 +61,22 @@ impl GatewaySource {
             if candidates.iter().any(|(chain, ..)| chain == applied) {
                 // One file cannot hold the renewal of only some of its connections.
                 let own = of(&|it| connections.contains(it));
-                let renewed =
-                    own.iter().find(|(chain, ..)| gives_way(applied, chain, &record, dropped_before_s));
+                let renewed = own.iter().find(|(chain, ..)| gives_way(applied, chain));
                 let Some((.., names)) = renewed else { continue };
                 let why =
                     format!("of the connections that name it, only {} has the renewal", names.join(", "));
                 return Err(misfit(chain_file, UserError::usage(why)));
             }
-            let renewals = candidates
-                .into_iter()
-                .filter(|(chain, ..)| gives_way(applied, chain, &record, dropped_before_s));
+            let renewals = candidates.into_iter().filter(|(chain, ..)| gives_way(applied, chain));
             let attempts = renewals.filter_map(|(parsed, chain, key, names)| {
                 let name = connections.iter().find(|it| names.contains(it)).unwrap_or(&connections[0]);
                 let attempt = self.substituted([chain, key], Some(name), true);
                 // Without a record, a certificate that fits where the other does not is no predecessor.
-                (attempt.is_ok() || record.is_earlier(applied, parsed).is_some()).then_some(attempt)
+                (attempt.is_ok() || record.supersedes(parsed, applied)).then_some(attempt)
             });
             let renewed = attempts.reduce(Result::or);
             let Some(renewed) = renewed else { continue };
             *self = renewed.map_err(|error| misfit(chain_file, error))?;
-            self.note_outdated(applied);
             kept.push((*chain_file).to_owned());
         }
         Ok(kept)
@@ -156,26 +162,15 @@ impl GatewaySource {
     }
 }
 
-/// Returns whether the chain of a file gives way to the one in force: it is older, and the file cannot have meant to go back.
-fn gives_way(
-    of_file: &[Certificate],
-    in_force: &[Certificate],
-    record: &Provenance,
-    dropped_before_s: Option<i64>,
-) -> bool {
-    let (old, new, now_s) = (&of_file[0], &in_force[0], crate::crl_cache::local_time_s());
-    let is_same_gateway = Identity::all_of(old).iter().any(|id| id.is_named_by(new));
-    let ends_outage = new.valid.1 < now_s && now_s <= old.valid.1;
-    // A file that has changed the CA or the intermediates can change them back.
-    let is_installed = record.is_installed(in_force);
-    let is_renewal = is_renewal(old, new);
-    // Without a record, it may have been replaced before the cluster was rebuilt, or long ago by an earlier release.
-    let is_older = record.is_earlier(of_file, in_force).unwrap_or_else(|| {
-        let may_be_dropped =
-            is_installed && !record.is_complete() && dropped_before_s.is_some_and(|at| old.valid.0 < at);
-        old.valid.0 < new.valid.0 && (may_be_dropped || is_renewal && old.valid.1 <= new.valid.1)
-    });
-    is_same_gateway && is_older && (is_installed || is_renewal) && !ends_outage
+/// Returns whether `old` seems to predate `new` although no record says so: the cluster was rebuilt, or an earlier release has
+/// dropped the revisions from before the Unix time `dropped_before_s`.
+fn seems_superseded(old: &Certificate, new: &Certificate, dropped_before_s: Option<i64>) -> bool {
+    let may_be_dropped = dropped_before_s.is_some_and(|at| old.valid.0 < at);
+    old.valid.0 < new.valid.0 && (may_be_dropped || is_renewal(old, new) && old.valid.1 <= new.valid.1)
+}
+
+pub(crate) fn is_same_gateway(old: &Certificate, new: &Certificate) -> bool {
+    Identity::all_of(old).iter().any(|id| id.is_named_by(new))
 }
 
 /// Returns the first certificate of a PEM file.
@@ -312,6 +307,24 @@ mod tests {
             ["gw.pem"],
             "after it was installed by mistake"
         );
+    }
+
+    #[test]
+    fn certificate_of_another_connection_supersedes_only_what_it_has_replaced() {
+        let files = with_all_files("").files;
+        let own = |name| [name, "gw.pem", "gw.key"];
+        let mut pilot = stored(&[own("a"), ["b", "new.pem", "new.key"]], "").with_dialect(Dialect::V6);
+        pilot.files.extend(
+            [("new.pem", "gw.pem"), ("new.key", "gw.key")]
+                .map(|(to, from)| (to.to_owned(), files[from].clone())),
+        );
+        pilot.note_provenance(&[], false);
+        let mut moved = GatewaySource { toml: stored(&[own("a"), own("b")], "").toml, ..pilot.clone() };
+        assert!(moved.keep_renewed(from_ref(&pilot), None).unwrap().is_empty());
+
+        let mut installed = pilot.with_certificate(&files["gw.pem"], &files["gw.key"], Some("a")).unwrap();
+        installed.note_provenance(from_ref(&pilot), true);
+        assert_eq!(pilot.keep_renewed(&[installed], None).unwrap(), ["gw.pem"]);
     }
 
     #[test]

@@ -209,14 +209,13 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
         self.catch_up().await?;
         let source = self.config_source(Some(revision))?.source;
         // Only the undo of the last change asks for the certificate that it has replaced.
-        let is_undo = self.config_source(None)?.about.revision <= revision.saturating_add(1);
+        let checked = self.config_source(None)?.about.revision;
+        let is_undo = checked <= revision.saturating_add(1);
         let (source, kept) =
             if is_undo || exact { (source, Vec::new()) } else { keep_renewed(self, source).await? };
         let mut notices = Vec::from_iter(kept.iter().map(kept_notice));
         let change = Change::new(self, source.clone(), CrlRemoval::Refused).await?;
         let source = with_provenance(self, source, false).await?;
-        // A revision that came after the check may have revoked a certificate.
-        let checked = Some(change.previous);
         let sets_key = |it: &api::ConfigChange| {
             it.new.is_some() && it.key.starts_with("authorities.") && it.key.ends_with(".key")
         };
@@ -226,7 +225,8 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
              or the cluster cannot revoke them"
                 .to_owned()
         }));
-        change.commit(self, notices, |_| self.config_apply(source, None, None, checked)).await
+        // A revision that came after the checks may have revoked or renewed a certificate.
+        change.commit(self, notices, |_| self.config_apply(source, None, None, Some(checked))).await
     }
 }
 
