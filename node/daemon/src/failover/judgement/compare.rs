@@ -22,9 +22,11 @@ use crate::proto::NodeReport;
 /// The symptoms that count against a follower, and those that count against a voter of the majority. A fault counts only beside
 /// a majority that is clearly better, and so a poor network hides neither much more loss nor a stalled disk.
 ///
-/// The last standard blames no node, and only finds a leader that can commit. A voter sends no probes until its start is
+/// The fourth standard blames no node, and only finds a leader that can commit. A voter sends no probes until its start is
 /// committed, so the majority that this needs may not show otherwise.
-const STANDARDS: [(Symptoms, Symptoms); 4] = [
+///
+/// The last two disregard the disks, because a slow one looks stalled during most of each flush. A takeover still needs a commit.
+const STANDARDS: [(Symptoms, Symptoms); 6] = [
     (Symptoms::FAULTS, Symptoms::union(&[Symptoms::FAULTS, Symptoms::SOME_LOSS])),
     (
         Symptoms::union(&[Symptoms::SEVERE, Symptoms::LOSS]),
@@ -32,6 +34,11 @@ const STANDARDS: [(Symptoms, Symptoms); 4] = [
     ),
     (Symptoms::SEVERE, Symptoms::SEVERE),
     (Symptoms::NONE, Symptoms::NO_LOG),
+    (
+        Symptoms::FAULTS.without(Symptoms::DISK),
+        Symptoms::union(&[Symptoms::FAULTS, Symptoms::SOME_LOSS]).without(Symptoms::DISK),
+    ),
+    (Symptoms::SEVERE.without(Symptoms::DISK), Symptoms::SEVERE.without(Symptoms::DISK)),
 ];
 
 /// What one node knows of the cluster.

@@ -90,6 +90,10 @@ impl Symptoms {
         }
     }
 
+    pub(super) const fn without(self, other: Symptoms) -> Symptoms {
+        Symptoms(self.0 & !other.0)
+    }
+
     pub fn any(self, of: Symptoms) -> bool {
         self.0 & of.0 != 0
     }

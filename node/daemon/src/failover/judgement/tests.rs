@@ -136,7 +136,7 @@ impl Judges {
 fn only_the_node_that_explains_all_failures_is_faulty() {
     let all_large = [Large(A, B), Large(B, C), Large(C, A)];
     type Case<'a> = (&'a str, bool, &'a [Defect], &'a [NodeId], Option<NodeId>);
-    let cases: [Case<'_>; 17] = [
+    let cases: [Case<'_>; 19] = [
         ("no fault", false, &[], &[], None),
         ("a hung thread", false, &[Hung(C)], &[C], None),
         ("hung threads of a majority", false, &[Hung(B), Hung(C)], &[], None),
@@ -145,6 +145,8 @@ fn only_the_node_that_explains_all_failures_is_faulty() {
         ("the leader's disk", false, &[Disk(A)], &[], None),
         ("the disks of a majority", false, &[Disk(A), Disk(B)], &[], None),
         ("TCP to a follower", false, &[Tcp(A, C), Tcp(B, C)], &[C], None),
+        ("that, beside a slow disk", false, &[Tcp(A, C), Tcp(B, C), Disk(B)], &[C], None),
+        ("TCP to the leader, beside a slow disk", false, &[Tcp(A, B), Tcp(A, C), Disk(C)], &[A], None),
         ("large frames from the leader", false, &[Large(A, B), Large(A, C)], &[A], None),
         ("a link of the leader", false, &[Udp(A, C)], &[], Some(B)),
         ("a link between followers", false, &[Tcp(B, C)], &[], None),
