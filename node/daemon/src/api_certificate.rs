@@ -10,7 +10,7 @@ use crypto::Secret;
 use crypto::certificate::without_replaced;
 use crypto::container::{Contents, put_leaf_first};
 use ipsec::types::Millis;
-use node_api::error::{UserError, describe_io_error};
+use node_api::error::UserError;
 use node_config::NodeConfig;
 use node_config::crl_cache::local_time_s;
 use node_config::expiry::Expiry;
@@ -18,7 +18,6 @@ use node_control::ControlResult;
 use node_observe::{HealthCode, Observe};
 use node_pki::record::format_time;
 use raft::state::State;
-use tokio::io::AsyncReadExt as _;
 use tokio::sync::{Mutex, Notify};
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
@@ -29,7 +28,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest delay of the daemon's start by a pipe or a network file system.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const SLOW: &str = "reading api_cert and api_key does not end";
-const FILE_LEN_MAX: u64 = 1 << 20;
+const FILE_LEN_MAX: usize = 1 << 20;
 /// A new certificate is issued in each period, and is valid from the previous period to the next.
 const PERIOD_S: u64 = 90 * 86_400;
 /// Number of local addresses whose certificates are kept. A browser's exception holds for one certificate.
@@ -131,7 +130,6 @@ pub fn problem(node: &NodeConfig) -> Option<String> {
     let files = files(node)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().ok()?;
     let result = runtime.block_on(async { tokio::time::timeout(READ_TIMEOUT, read_config(files)).await });
-    runtime.shutdown_background();
     let Ok(result) = result else { return Some(SLOW.to_owned()) };
     match result {
         Ok((_, expiry)) => expiry.filter(|it| !it.is_valid).map(describe_expiry),
@@ -166,12 +164,14 @@ async fn read_config([chain, key]: &[PathBuf; 2]) -> ControlResult<(Arc<ServerCo
 pub async fn read(path: &std::path::Path) -> ControlResult<Contents> {
     let unusable =
         |why: String| UserError::usage(format!("cannot use {} for the API", path.display())).why(why);
-    let mut bytes = Vec::new();
-    let read =
-        async { tokio::fs::File::open(path).await?.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes).await };
-    if read.await.map_err(|error| unusable(describe_io_error(&error)))? as u64 > FILE_LEN_MAX {
-        return Err(unusable(format!("it exceeds {FILE_LEN_MAX} bytes")));
-    }
+    // A blocking task that never ends would keep the process from exiting.
+    let (owned, (done, result)) = (path.to_owned(), tokio::sync::oneshot::channel());
+    let read = move || _ = done.send(node_config::read_bounded(&owned, FILE_LEN_MAX));
+    std::thread::Builder::new()
+        .name("api-cert".into())
+        .spawn(read)
+        .map_err(|error| unusable(error.to_string()))?;
+    let bytes = result.await.map_err(|error| unusable(error.to_string()))?.map_err(unusable)?;
     let mut contents =
         Contents::open(Secret::from(bytes).as_bytes(), None).map_err(|it| unusable(it.to_string()))?;
     put_leaf_first(&mut contents.certificates);
