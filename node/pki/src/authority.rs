@@ -73,7 +73,12 @@ impl Authority {
                 "the key does not match the first certificate of the CA's file".to_owned()
             }
         })?;
-        let chain = Certificate::from_pem(certificates).unwrap_or_default();
+        let mut chain = Certificate::from_pem(certificates).unwrap_or_default();
+        // The file may have the CA's renewal behind its expired certificate.
+        let copies = (0..chain.len()).rev().filter(|at| IssuerId::of(&chain[*at]) == IssuerId::of(&chain[0]));
+        if let Some(longest) = copies.max_by_key(|at| chain[*at].valid.1) {
+            chain.swap(0, longest);
+        }
         let own = chain.first().filter(|own| own.is_ca).ok_or("the key's certificate is not a CA")?;
         let key = PrivateKeyDer::from_pem_slice(key).ok().and_then(|der| KeyPair::try_from(&der).ok());
         let mut params = CertificateParams::default();

@@ -49,13 +49,18 @@ pub fn from_json(record: &CertificateRecord) -> Result<IssuedCertificate, String
     Ok(converted)
 }
 
-/// Returns the name for the record of a certificate with which `peer_id` has logged in. A distinguished name stands for its common name.
-pub fn name_of_peer(peer_id: &str) -> String {
-    let name = peer_id.split(", ").find_map(|part| part.strip_prefix("CN=")).unwrap_or(peer_id);
-    let words = Vec::from_iter(name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty()));
-    let is_valid = |name: &String| check_request(&crate::request(name, CertificateKind::User)).is_ok();
-    let names = [name.to_owned(), words.join("-"), words.first().copied().unwrap_or_default().to_owned()];
-    names.into_iter().find(is_valid).unwrap_or_else(|| "unnamed".to_owned())
+/// Returns the name for the record of a certificate with which `peer_id` has logged in. If that is not just a valid name, the end of
+/// `serial` keeps different holders apart.
+pub fn name_of_peer(peer_id: &str, serial: &[u8]) -> String {
+    const WORDS_LEN_MAX: usize = 40;
+    let name = peer_id.strip_prefix("CN=").unwrap_or(peer_id);
+    if check_request(&crate::request(name, CertificateKind::User)).is_ok() {
+        return name.to_owned();
+    }
+    let common_name = peer_id.rsplit("CN=").next().unwrap_or_default();
+    let words = common_name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
+    let words: String = words.flat_map(|it| it.chars().chain(['-'])).take(WORDS_LEN_MAX).collect();
+    words + &hex::encode(&serial[serial.len().saturating_sub(4)..])
 }
 
 /// Returns the request for a successor with the same names and the default lifetime.
@@ -95,11 +100,11 @@ mod tests {
     fn any_identity_gives_a_valid_name() {
         for (peer_id, expected) in [
             ("anna@example.org", "anna@example.org"),
-            ("O=Example, CN=ben", "ben"),
-            ("CN=Anna Smith, O=Example", "Anna-Smith"),
-            ("CN=\u{674e}", "unnamed"),
+            ("CN=ben", "ben"),
+            ("DC=example, CN=Users, CN=Anna Smith", "Anna-Smith-02030405"),
+            ("CN=\u{674e}", "02030405"),
         ] {
-            assert_eq!(name_of_peer(peer_id), expected);
+            assert_eq!(name_of_peer(peer_id, &[1, 2, 3, 4, 5]), expected);
         }
     }
 }

@@ -154,16 +154,13 @@ impl Store {
         }
         let with_hint =
             |error: UserError| error.hint("--dir DIR   (names the directory of a CA), or pontoon pki init");
-        let mut listed = list(name.filter(|_| purpose == Purpose::Issue), purpose != Purpose::List, context)
+        let listed = list(name.filter(|_| purpose == Purpose::Issue), purpose != Purpose::List, context)
             .map_err(|error| if error.exit == Exit::NoQuorum { error } else { with_hint(error) })?;
         if listed.authority.is_none() && listed.certificates.is_empty() {
             let why =
                 format!("no entry of the cluster's [authorities] has a key, and ./{DEFAULT_DIR} has none");
             return Err(with_hint(UserError::not_found("found no CA that can issue or revoke").why(why)));
         }
-        let is_revoked_now =
-            |it: &str| purpose == Purpose::Revoke && name.is_some_and(|name| name.eq_ignore_ascii_case(it));
-        listed.unrecorded.retain(|it| !is_revoked_now(it));
         warn_of_missing_records(&listed, purpose, context);
         let records = listed.certificates.iter().map(record::from_json).collect::<Result<Vec<_>, _>>();
         let records = Vec::from_iter(records.map_err(UserError::failed)?.into_iter().filter(is_wanted));
@@ -331,7 +328,7 @@ fn warn_of_missing_records(listed: &ClusterCertificates, purpose: Purpose, conte
     }
     if !listed.unrecorded.is_empty() {
         context.out.warn(&format!(
-            "warning: the cluster has no record of the certificates of {}, and `pki revoke` knows only those that have logged in; \
+            "warning: only logins have shown the certificates of {}, which `pki revoke NAME` revokes, and the cluster may lack others; \
              `pontoon pki list --dir DIR` gives it the records of the CA's directory",
             abridged(&listed.unrecorded, PEERS_NAMED_MAX, ", ")
         ));

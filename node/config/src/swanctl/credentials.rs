@@ -245,7 +245,10 @@ impl CredentialDirs {
         files.extend(self.key_files());
         files.retain(|file| self.certificates(file).is_ok_and(|all| id.is_named_by(&all[0])));
         let now_s = crate::crl_cache::local_time_s();
-        files.sort_by_cached_key(|file| !self.certificates(file).is_ok_and(|all| all[0].is_valid_at(now_s)));
+        files.sort_by_cached_key(|file| {
+            let chain = self.chain(self.certificates(file).unwrap_or_default());
+            (!chain.iter().all(|it| it.is_valid_at(now_s)), Reverse(chain.iter().map(|it| it.valid.1).min()))
+        });
         let found = files.into_iter().map(|file| self.with_key(file)).reduce(Result::or);
         found.unwrap_or_else(|| {
             let text = format!("no certificate contains the identity {id}{}", self.unusable_keys());

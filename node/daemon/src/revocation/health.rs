@@ -147,7 +147,7 @@ impl Authority<'_> {
                 report(HealthCode::RevocationsEnding, text);
             }
         }
-        if missing.is_empty() && !has_responder && self.refuses_without_crl() {
+        if missing.is_empty() && !has_responder && self.ca.is_valid_at(now_s) && self.refuses_without_crl() {
             let subject = name_text(&self.ca.subject).unwrap_or_default();
             missing.push(format!(
                 "`crl` of {name} has no CRL of {subject:?}, so `revocation` refuses its certificates"

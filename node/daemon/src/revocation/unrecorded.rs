@@ -95,15 +95,16 @@ impl Unrecorded {
             && state.certificates().of_sa(record).is_none()
             && !self.holders.contains_key(link);
         if is_new {
-            self.holders.insert(link.clone(), (name_of_peer(&record.peer_id.to_string()), path.until));
+            self.holders
+                .insert(link.clone(), (name_of_peer(&record.peer_id.to_string(), &link.serial), path.until));
         }
         is_new
     }
 }
 
+/// An intermediate CA counts too, although a connection may name only its root.
 fn trusted_cas(gateway: &Gateway) -> BTreeSet<IssuerId> {
-    let stores = gateway.connections.iter().filter_map(|it| it.remote_auth.trust_store());
-    stores.flat_map(|store| store.certificates()).map(IssuerId::of).collect()
+    gateway.crl_discovery.iter().flat_map(|it| it.authorities.certificates()).map(IssuerId::of).collect()
 }
 
 /// Returns whether the cluster has the key of a CA, or valid records of a trusted one, whose directory has never been compared with it.
