@@ -55,7 +55,10 @@ enum Origin {
 impl Provenance {
     /// `history` begins with the revision in force, and goes back.
     pub fn of(history: &[GatewaySource]) -> Provenance {
-        if let Some(current) = history.first().filter(|it| it.dialect() >= Dialect::V6) {
+        // `config certificate` and a rollback keep an earlier dialect.
+        let has_record =
+            |it: &&GatewaySource| it.dialect() >= Dialect::V6 || it.files.contains_key(PROVENANCE_MARKER);
+        if let Some(current) = history.first().filter(has_record) {
             return Provenance::stored_in(current);
         }
         let mut revisions = history.chunk_by(|a, b| a.files == b.files).rev().map(|it| it[0].chains());
@@ -110,7 +113,10 @@ impl Provenance {
                 is_superseded: it.is_superseded || bypasses_file,
                 ..*it
             }));
-            let is_superseded = bypasses_file || newer_by_s >= 0 && is_renewal(&old[0], &new[0]);
+            // Two roots of one organization are different CAs.
+            let has_same_ca = old[0].issuer == new[0].issuer || old.len().min(new.len()) > 1;
+            let is_superseded =
+                bypasses_file || newer_by_s >= 0 && has_same_ca && is_renewal(&old[0], &new[0]);
             added.extend((bypasses_file || !goes_back).then_some(Entry {
                 in_force,
                 leaf,
@@ -144,7 +150,7 @@ impl Provenance {
 
     fn store_in(&self, source: &mut GatewaySource) {
         source.files.remove(PROVENANCE_MARKER);
-        if !self.0.is_empty() && source.dialect() >= Dialect::V6 {
+        if !self.0.is_empty() {
             let newest = &self.0[self.0.len().saturating_sub(ENTRIES_MAX)..];
             let encode =
                 |it: &Entry| [&it.in_force[..], &it.leaf, &it.chain, &[it.is_superseded.into()]].concat();
@@ -158,6 +164,7 @@ impl Provenance {
 
 impl GatewaySource {
     /// Continues the record of `history`, which is as for `Provenance::of`. A change that `installs` has bypassed the file.
+    /// Needs cluster version 6.
     pub fn note_provenance(&mut self, history: &[GatewaySource], installs: bool) {
         let mut record = Provenance::of(history);
         let (before, after) = (history.first().map(GatewaySource::chains).unwrap_or_default(), self.chains());

@@ -35,13 +35,14 @@ impl GatewaySource {
         }
         let now_s = crate::crl_cache::local_time_s();
         let gives_way = |old: &[Certificate], new: &[Certificate]| {
-            let is_in_use = in_force.iter().any(|(chain, ..)| chain == old);
             let dropped_before_s = dropped_before_s.filter(|_| record.is_incomplete(new));
+            // A file may move a connection to the certificate of another.
+            let is_unknown = dropped_before_s.is_some() || in_force.iter().all(|(chain, ..)| chain != old);
+            let is_older = record.supersedes(new, old)
+                || is_unknown && seems_superseded(&old[0], &new[0], dropped_before_s);
+            let renews = is_renewal(&new[0], &old[0]) && new[0].valid.0 < old[0].valid.0;
             let ends_outage = new[0].valid.1 < now_s && now_s <= old[0].valid.1;
-            (record.supersedes(new, old)
-                || !is_in_use && seems_superseded(&old[0], &new[0], dropped_before_s))
-                && is_same_gateway(&old[0], &new[0])
-                && !ends_outage
+            is_older && is_same_gateway(&old[0], &new[0]) && !renews && !ends_outage
         };
         let named = credential_files(&model);
         let is_gone = |name: &&str| !named.values().any(|names| names.contains(name));
@@ -58,14 +59,16 @@ impl GatewaySource {
             // The connection may have been renamed. Then its identity selects the certificate.
             let choices = [of(&|it| connections.contains(it)), of(&|it| sharing.contains(&it)), of(&is_gone)];
             let candidates = choices.into_iter().find(|it| !it.is_empty()).unwrap_or_default();
-            if candidates.iter().any(|(chain, ..)| chain == applied) {
-                // One file cannot hold the renewal of only some of its connections.
-                let own = of(&|it| connections.contains(it));
-                let renewed = own.iter().find(|(chain, ..)| gives_way(applied, chain));
-                let Some((.., names)) = renewed else { continue };
+            let own = of(&|it| connections.contains(it));
+            if own.iter().any(|(chain, ..)| *chain != own[0].0)
+                && let Some((.., names)) = own.iter().find(|(chain, ..)| gives_way(applied, chain))
+            {
                 let why =
-                    format!("of the connections that name it, only {} has the renewal", names.join(", "));
+                    format!("of the connections that name it, only {} has that renewal", names.join(", "));
                 return Err(misfit(chain_file, UserError::usage(why)));
+            }
+            if candidates.iter().any(|(chain, ..)| chain == applied) {
+                continue;
             }
             let renewals = candidates.into_iter().filter(|(chain, ..)| gives_way(applied, chain));
             let attempts = renewals.filter_map(|(parsed, chain, key, names)| {
@@ -333,8 +336,12 @@ mod tests {
         let split = stored(&[["a", "gw.pem", "gw.key"], ["b", "both.pem", "both.pem"]], "");
         let (split, files) = (GatewaySource { files: old.files.clone(), ..split }, with_all_files("").files);
         let new = split.with_certificate(&files["gw.pem"], &files["gw.key"], Some("b")).unwrap();
-        let error = old.keep_renewed(&[new, split], None).unwrap_err();
-        assert!(error.to_string().contains("only b has the renewal"), "{error}");
+        let other = with_all_files("").files;
+        let both = new.with_certificate(&other["gw.pem"], &other["gw.key"], Some("a")).unwrap();
+        for history in [vec![new.clone(), split.clone()], vec![both, new, split]] {
+            let error = old.keep_renewed(&history, None).unwrap_err();
+            assert!(error.to_string().contains("has that renewal"), "{error}");
+        }
     }
 
     #[test]

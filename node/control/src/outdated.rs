@@ -1,5 +1,6 @@
 //! Limits the harm of a `gateway.toml` that predates what `config edit` and `config certificate` have changed.
 
+use ipsec::policy::Dialect;
 use node_api::ConfigChange;
 use node_api::access::AccessChange;
 use node_api::text::abridged;
@@ -70,6 +71,9 @@ pub(crate) async fn with_provenance<B: ConfigStore>(
     mut source: GatewaySource,
     installs: bool,
 ) -> ControlResult<GatewaySource> {
+    if Dialect::of_cluster_version(backend.cluster_version()?) < Dialect::V6 {
+        return Ok(source);
+    }
     let history = Vec::from_iter(history(backend).into_iter().map(|it| it.source));
     blocking(move || {
         source.note_provenance(&history, installs);
