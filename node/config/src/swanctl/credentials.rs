@@ -245,9 +245,11 @@ impl CredentialDirs {
         files.extend(self.key_files());
         files.retain(|file| self.certificates(file).is_ok_and(|all| id.is_named_by(&all[0])));
         let now_s = crate::crl_cache::local_time_s();
+        let authorities = self.certificates_in(&self.authorities());
         files.sort_by_cached_key(|file| {
             let chain = self.chain(self.certificates(file).unwrap_or_default());
-            (!chain.iter().all(|it| it.is_valid_at(now_s)), Reverse(chain.iter().map(|it| it.valid.1).min()))
+            !chain.iter().all(|it| it.is_valid_at(now_s))
+                || chain.last().is_some_and(|it| has_only_expired_issuers(it, &authorities, now_s))
         });
         let found = files.into_iter().map(|file| self.with_key(file)).reduce(Result::or);
         found.unwrap_or_else(|| {
@@ -314,14 +316,12 @@ impl CredentialDirs {
                 |it: &&Certificate| IssuerId::of(it) == IssuerId::of(ca) && rank(it) == (false, false);
             *ca = authorities.iter().find(is_renewal).unwrap_or(ca).clone();
         }
-        let has_expired_issuer =
-            |it: &Certificate| authorities.iter().filter(|ca| it.names_issuer(ca)).map(|ca| rank(ca).0).min();
         while chain.len() < CHAIN_MAX
             && let Some(last) = chain.last()
             && let Some(next) = authorities
                 .iter()
                 .filter(|it| it.subject == last.issuer && !chain.contains(it))
-                .min_by_key(|it| (!last.is_issued_by(it), rank(it), has_expired_issuer(it) == Some(true)))
+                .min_by_key(|it| (!last.is_issued_by(it), rank(it), has_only_expired_issuers(it, &authorities, now_s)))
             && !next.is_self_issued()
             // Clients may trust that CA itself.
             && (chain.len() == 1 || next.valid.1 >= now_s)
@@ -382,4 +382,10 @@ impl CredentialDirs {
         };
         self.opened.borrow_mut().entry(file.to_owned()).or_insert_with(read).clone()
     }
+}
+
+/// Returns whether `authorities` has certificates of the issuer's name, and none of them is valid.
+fn has_only_expired_issuers(certificate: &Certificate, authorities: &[Certificate], now_s: i64) -> bool {
+    let issuers = authorities.iter().filter(|ca| certificate.names_issuer(ca));
+    issuers.map(|ca| ca.is_valid_at(now_s)).max() == Some(false)
 }
