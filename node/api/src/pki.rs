@@ -36,6 +36,14 @@ pub struct CertificateRecord {
     pub revoked_at: Option<String>,
 }
 
+/// A certificate that only a login has shown.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PresentedCertificate {
+    pub peer_id: String,
+    /// The record by which it can be revoked. It has no further names, and its time of issue is the present.
+    pub record: CertificateRecord,
+}
+
 /// The CA from which a cluster issues, and records of certificates, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterCertificates {
@@ -44,12 +52,9 @@ pub struct ClusterCertificates {
     /// As in `CertificateRecord`.
     pub issuer: Option<String>,
     pub certificates: Vec<CertificateRecord>,
-    /// The peers that have connected with a certificate of these CAs that has no record.
+    /// The certificates of these CAs that have no record, and with which a peer has connected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub unrecorded: Vec<String>,
-    /// Their certificates, as far as the logins have shown them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub presented: Vec<CertificateRecord>,
+    pub presented: Vec<PresentedCertificate>,
     /// The serial numbers that only a CRL revokes, while another certificate of the same name is valid.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoked_by_crl: Vec<String>,

@@ -75,9 +75,11 @@ impl Authority {
         })?;
         let mut chain = Certificate::from_pem(certificates).unwrap_or_default();
         // The file may have the CA's renewal behind its expired certificate.
-        let copies = (0..chain.len()).rev().filter(|at| IssuerId::of(&chain[*at]) == IssuerId::of(&chain[0]));
-        if let Some(longest) = copies.max_by_key(|at| chain[*at].valid.1) {
-            chain.swap(0, longest);
+        if let Some(first) = chain.first().cloned() {
+            let is_copy =
+                |it: &mut Certificate| IssuerId::of(it) == IssuerId::of(&first) && it.issuer == first.issuer;
+            let longest = chain.extract_if(.., is_copy).min_by_key(|it| std::cmp::Reverse(it.valid.1));
+            chain.splice(..0, longest);
         }
         let own = chain.first().filter(|own| own.is_ca).ok_or("the key's certificate is not a CA")?;
         let key = PrivateKeyDer::from_pem_slice(key).ok().and_then(|der| KeyPair::try_from(&der).ok());

@@ -49,15 +49,15 @@ pub fn from_json(record: &CertificateRecord) -> Result<IssuedCertificate, String
     Ok(converted)
 }
 
-/// Returns the name for the record of a certificate with which `peer_id` has logged in. If that is not just a valid name, the end of
-/// `serial` keeps different holders apart.
+/// Returns the name for the record of a certificate with which `peer_id` has logged in: the identity, or its last common name. If
+/// that is not a valid name, the end of `serial` keeps different holders apart.
 pub fn name_of_peer(peer_id: &str, serial: &[u8]) -> String {
     const WORDS_LEN_MAX: usize = 40;
-    let name = peer_id.strip_prefix("CN=").unwrap_or(peer_id);
-    if check_request(&crate::request(name, CertificateKind::User)).is_ok() {
-        return name.to_owned();
+    let rest = peer_id.rsplit("CN=").next().unwrap_or_default().replace("\\, ", " ");
+    let common_name = rest.split(", ").next().unwrap_or_default();
+    if check_request(&crate::request(common_name, CertificateKind::User)).is_ok() {
+        return common_name.to_owned();
     }
-    let common_name = peer_id.rsplit("CN=").next().unwrap_or_default();
     let words = common_name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
     let words: String = words.flat_map(|it| it.chars().chain(['-'])).take(WORDS_LEN_MAX).collect();
     words + &hex::encode(&serial[serial.len().saturating_sub(4)..])
@@ -100,7 +100,8 @@ mod tests {
     fn any_identity_gives_a_valid_name() {
         for (peer_id, expected) in [
             ("anna@example.org", "anna@example.org"),
-            ("CN=ben", "ben"),
+            ("CN=ben, O=Example", "ben"),
+            ("CN=Miller\\, Carl", "Miller-Carl-02030405"),
             ("DC=example, CN=Users, CN=Anna Smith", "Anna-Smith-02030405"),
             ("CN=\u{674e}", "02030405"),
         ] {

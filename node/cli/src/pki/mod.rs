@@ -128,6 +128,9 @@ struct Entry {
     #[serde(flatten)]
     record: CertificateRecord,
     state: &'static str,
+    /// The identity with which a certificate without a record has logged in.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    peer_id: Option<String>,
 }
 
 pub fn execute(PkiArgs { dir, command }: PkiArgs, context: &Context) -> Result<Exit, UserError> {
@@ -164,10 +167,10 @@ pub fn execute(PkiArgs { dir, command }: PkiArgs, context: &Context) -> Result<E
             context,
         ),
         PkiCommand::List { name } => {
-            let store = Store::open(dir, name.as_deref(), Purpose::List, context)?;
+            let mut store = Store::open(dir, name.as_deref(), Purpose::List, context)?;
+            store.include_presented(name.as_deref());
             let records = name.as_ref().map_or(Ok(store.records.as_slice()), |name| store.named(name))?;
-            let text = |listed: &Listed| format!("{}issued by {}\n", rows(listed).table(), listed.source);
-            context.finish(&listed(store.source(), records), text, rows)
+            context.finish(&listed(&store, records), list_text, rows)
         }
     }
 }
@@ -245,7 +248,7 @@ fn issue(
         )
     };
     let written = Written { source: store.source(), certificate, files };
-    context.finish(&written, text, |_| rows(&listed(store.source(), std::slice::from_ref(&issued.record))))
+    context.finish(&written, text, |_| rows(&listed(&store, std::slice::from_ref(&issued.record))))
 }
 
 fn revoke(
@@ -256,7 +259,7 @@ fn revoke(
     context: &Context,
 ) -> Result<Exit, UserError> {
     if !superseded {
-        store.include_presented();
+        store.include_presented(Some(name));
     }
     let mut chosen = store.named(name)?.to_vec();
     if let Some(serial) = serial {
@@ -279,6 +282,7 @@ fn revoke(
     }
     chosen.iter_mut().for_each(|it| it.revoked_at = Some(at));
     let unanswered = store.revoke(&chosen, context)?;
+    store.warn_of_presented(&chosen, context);
     let text = |revoked: &Listed| {
         if revoked.certificates.is_empty() {
             return format!("{name} has nothing left to revoke\n");
@@ -294,7 +298,7 @@ fn revoke(
             revoked.source
         )
     };
-    let revoked = Listed { unanswered, ..listed(store.source(), &chosen) };
+    let revoked = Listed { unanswered, ..listed(&store, &chosen) };
     let text = |it: &Listed| text(it) + &crate::user::text::unanswered(&it.unanswered);
     context.finish_change((&revoked, &revoked.unanswered), text, rows)
 }
@@ -321,7 +325,19 @@ fn check_supersedes(newest: &IssuedCertificate, now_s: u64) -> Result<(), UserEr
     )))
 }
 
-fn listed(source: Source, records: &[IssuedCertificate]) -> Listed {
+fn list_text(listed: &Listed) -> String {
+    let note = |it: &Entry| {
+        let (name, peer_id) = (&it.record.name, it.peer_id.as_ref()?);
+        Some(format!(
+            "note:  the cluster has no record of {name}'s certificate {}; {peer_id:?} has logged in with it\n",
+            it.record.serial
+        ))
+    };
+    let notes = String::from_iter(listed.certificates.iter().filter_map(note));
+    format!("{}issued by {}\n{notes}", rows(listed).table(), listed.source)
+}
+
+fn listed(store: &Store, records: &[IssuedCertificate]) -> Listed {
     let now_s = now_s();
     let entry = |it: &IssuedCertificate| Entry {
         record: record::to_json(it),
@@ -330,8 +346,17 @@ fn listed(source: Source, records: &[IssuedCertificate]) -> Listed {
             None if it.expires_at < now_s => "expired",
             None => "valid",
         },
+        peer_id: store
+            .presented
+            .iter()
+            .find(|(other, _)| other.serial == it.serial)
+            .map(|(_, id)| id.clone()),
     };
-    Listed { source, certificates: records.iter().map(entry).collect(), unanswered: Vec::new() }
+    Listed {
+        source: store.source(),
+        certificates: records.iter().map(entry).collect(),
+        unanswered: Vec::new(),
+    }
 }
 
 fn rows(listed: &Listed) -> Rows {

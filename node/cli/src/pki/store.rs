@@ -51,8 +51,8 @@ pub struct Store {
     pub records: Vec<IssuedCertificate>,
     /// Those of them that only one store has, until a revocation decides the matter.
     held_back: Vec<IssuedCertificate>,
-    /// The certificates of that name that only a login has shown, as after `restore`.
-    presented: Vec<IssuedCertificate>,
+    /// All certificates that only a login has shown, as after `restore`, each with the peer's identity.
+    pub presented: Vec<(IssuedCertificate, String)>,
 }
 
 #[derive(Debug)]
@@ -104,11 +104,6 @@ impl Store {
             missed.warn(&directory.path, context);
             Ok::<Vec<_>, UserError>(missed.held_back().filter(|it| is_wanted(it)).cloned().collect())
         };
-        let presented = |known: &ClusterCertificates| {
-            Vec::from_iter(
-                known.presented.iter().filter_map(|it| record::from_json(it).ok()).filter(is_wanted),
-            )
-        };
         let (mut same_dir, mut held_back) = (None, Vec::new());
         if let Some(mut directory) = directory {
             let known = list_beside(&directory, purpose, context)?;
@@ -144,7 +139,7 @@ impl Store {
                 }
                 let records = Vec::from_iter(directory.records.iter().filter(|it| is_wanted(it)).cloned());
                 let mut presented = presented(&known);
-                presented.retain(|it| {
+                presented.retain(|(it, _)| {
                     hex::encode(it.issuer) == issuer
                         && directory.records.iter().all(|own| own.serial != it.serial)
                 });
@@ -169,9 +164,25 @@ impl Store {
         Ok(Store { backing, records: merged(&records, &held_back), held_back, presented })
     }
 
-    /// Adds the certificates without a record to `records`. Their place in the order of issue is unknown.
-    pub fn include_presented(&mut self) {
-        self.records.append(&mut self.presented);
+    /// Adds the `presented` certificates of `name`, or else all, to `records`. Their place in the order of issue is unknown.
+    pub fn include_presented(&mut self, name: Option<&str>) {
+        let all = self.presented.iter().map(|(it, _)| it);
+        self.records
+            .extend(all.filter(|it| name.is_none_or(|name| it.name.eq_ignore_ascii_case(name))).cloned());
+    }
+
+    /// Names the `presented` certificates that are not among `revoked`.
+    pub fn warn_of_presented(&self, revoked: &[IssuedCertificate], context: &Context) {
+        let left =
+            self.presented.iter().filter(|(it, _)| revoked.iter().all(|other| other.serial != it.serial));
+        let names = Vec::from_iter(left.map(|(it, _)| it.name.clone()));
+        if !names.is_empty() {
+            context.out.warn(&format!(
+                "warning: only logins have shown valid certificates of {}, and the cluster may lack others; `pontoon pki list` \
+                 shows them, and with `--dir DIR` hands over the records of the CA's directory",
+                abridged(&names, PEERS_NAMED_MAX, ", ")
+            ));
+        }
     }
 
     pub fn source(&self) -> Source {
@@ -326,13 +337,15 @@ fn warn_of_missing_records(listed: &ClusterCertificates, purpose: Purpose, conte
     if listed.authority.is_none() {
         context.out.warn("warning: the cluster no longer issues, and may have no record of newer certificates; add --dir DIR for the CA's directory");
     }
-    if !listed.unrecorded.is_empty() {
-        context.out.warn(&format!(
-            "warning: only logins have shown the certificates of {}, which `pki revoke NAME` revokes, and the cluster may lack others; \
-             `pontoon pki list --dir DIR` gives it the records of the CA's directory",
-            abridged(&listed.unrecorded, PEERS_NAMED_MAX, ", ")
-        ));
-    }
+}
+
+fn presented(known: &ClusterCertificates) -> Vec<(IssuedCertificate, String)> {
+    // One whose serial number does not fit a record must not block the other commands.
+    known
+        .presented
+        .iter()
+        .filter_map(|it| Some((record::from_json(&it.record).ok()?, it.peer_id.clone())))
+        .collect()
 }
 
 pub(super) fn list(

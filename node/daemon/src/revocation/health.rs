@@ -70,7 +70,10 @@ fn needed_cas<'a>(sources: &'a Sources, gateway: &'a Gateway) -> BTreeMap<Issuer
     let needed = sources.rows.values().filter(|row| row.is_configured || row.is_in_use || row.is_named);
     let mut all = BTreeMap::new();
     for (source, has_crl_key) in configured.chain(needed.map(|row| (&row.of, false))) {
-        for ca in &source.certificates {
+        // Of several certificates of one CA, that which lasts longest counts.
+        let mut cas = Vec::from_iter(&source.certificates);
+        cas.sort_by_key(|it| std::cmp::Reverse(it.valid.1));
+        for ca in cas {
             let new = || Authority { name: &source.authority, ca, has_crl_key, urls: Vec::new(), gateway };
             all.entry(IssuerId::of(ca)).or_insert_with(new);
         }

@@ -9,11 +9,12 @@ use std::sync::Arc;
 use crypto::certificate::{IssuerId, PathLink, Revocations};
 use ipsec::policy::Gateway;
 use ipsec::record::IkeRecord;
+use node_api::PresentedCertificate;
 use node_api::text::abridged;
 use node_config::active::CurrentGateway;
 use node_config::crl_cache::local_time_s;
 use node_observe::{HealthCode, Observe};
-use node_pki::record::name_of_peer;
+use node_pki::record;
 use raft::blocking::run_blocking;
 use raft::state::{IssuedCertificate, State, Touched};
 use raft::{Applied, Cluster};
@@ -33,7 +34,7 @@ const CERTIFICATES_MAX: usize = 1_000;
 pub struct Unrecorded {
     /// The CAs whose certificates are added.
     issuers: BTreeSet<IssuerId>,
-    /// The name for the record of each, and the Unix time at which its path expires.
+    /// The identity of each one's holder, and the Unix time at which its path expires.
     holders: BTreeMap<PathLink, (String, i64)>,
 }
 
@@ -41,25 +42,26 @@ pub struct Unrecorded {
 pub type Remembered = Arc<parking_lot::Mutex<Unrecorded>>;
 
 impl Unrecorded {
-    /// Returns the holders in alphabetical order.
-    pub fn holders(&self) -> Vec<String> {
-        let distinct: BTreeSet<&String> = self.holders.values().map(|(holder, _)| holder).collect();
-        distinct.into_iter().cloned().collect()
+    /// Returns the names by which the certificates are revoked, in alphabetical order.
+    fn holders(&self) -> Vec<String> {
+        Vec::from_iter(BTreeSet::from_iter(self.presented().into_iter().map(|it| it.record.name)))
     }
 
-    /// Returns records by which the certificates can be revoked.
-    pub fn records(&self) -> Vec<IssuedCertificate> {
-        let record = |(link, (name, until)): (&PathLink, &(String, i64))| IssuedCertificate {
-            issuer: link.issuer.0,
-            serial: link.serial.clone(),
-            name: name.clone(),
-            alternative_names: Vec::new(),
-            is_gateway: false,
-            issued_at: u64::try_from(local_time_s()).unwrap_or(0),
-            expires_at: u64::try_from(*until).unwrap_or(0),
-            revoked_at: None,
+    pub fn presented(&self) -> Vec<PresentedCertificate> {
+        let describe = |(link, (peer_id, until)): (&PathLink, &(String, i64))| {
+            let own = IssuedCertificate {
+                issuer: link.issuer.0,
+                serial: link.serial.clone(),
+                name: record::name_of_peer(peer_id, &link.serial),
+                alternative_names: Vec::new(),
+                is_gateway: false,
+                issued_at: u64::try_from(local_time_s()).unwrap_or(0),
+                expires_at: u64::try_from(*until).unwrap_or(0),
+                revoked_at: None,
+            };
+            PresentedCertificate { peer_id: peer_id.clone(), record: record::to_json(&own) }
         };
-        self.holders.iter().map(record).collect()
+        self.holders.iter().map(describe).collect()
     }
 
     /// Forgets what has been recorded since, or is no longer trusted. From now on, it adds the certificates of `issuers`.
@@ -95,8 +97,7 @@ impl Unrecorded {
             && state.certificates().of_sa(record).is_none()
             && !self.holders.contains_key(link);
         if is_new {
-            self.holders
-                .insert(link.clone(), (name_of_peer(&record.peer_id.to_string(), &link.serial), path.until));
+            self.holders.insert(link.clone(), (record.peer_id.to_string(), path.until));
         }
         is_new
     }

@@ -229,7 +229,10 @@ fn check_late_handover(cluster: &Cluster, edge: Edge, dir: &str) -> Result {
     client.load(&Connection { own, ca: Some(read("ca.pem")?), ..Connection::client("lost") })?;
     client.initiate("lost")?;
     cluster.node(edge).wait_health("certificates-unrecorded", Some("lost"), TIMEOUT)?;
-    expect("pontoon terminate --peer lost; pontoon pki revoke lost", &["revoked by"])?;
+    expect(
+        "pontoon terminate --peer lost; pontoon pki list; pontoon pki revoke lost",
+        &["has logged in with it", "revoked by"],
+    )?;
     ensure!(client.initiate("lost").is_err(), "the revoked certificate has logged in");
     cluster.node(edge).wait_health("certificates-unrecorded", None, TIMEOUT)
 }
