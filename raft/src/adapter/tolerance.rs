@@ -45,6 +45,8 @@ pub trait Probes: Send + Sync {
 
     /// Returns true for a few seconds at most, while a node that serves is about to be found faulty.
     fn awaits_takeover(&self) -> bool;
+    /// Returns whether this node must not campaign. It would win by a fast vote while a healthy candidate waits for a slow one.
+    fn abstains(&self) -> bool;
 }
 
 /// The start and the end of the last flush of this node's vote.
@@ -88,7 +90,9 @@ impl Tolerance {
         }
         let leader_stall = self.stall_max(NodeId(vote.node)).filter(|_| vote.committed);
         let awaits_leader = leader_stall.is_some_and(|stall| silence < LIVE_LEADER_WAIT + stall);
-        awaits_leader || self.is_vote_under_way(responses)
+        awaits_leader
+            || self.probes.get().is_some_and(|it| it.abstains())
+            || self.is_vote_under_way(responses)
     }
 
     /// Returns how long the connection to a live `node` may stall without a lapse of either lease. TCP's backoff doubles

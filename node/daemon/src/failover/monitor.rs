@@ -390,4 +390,8 @@ impl Probes for PeerMonitor {
     fn awaits_takeover(&self) -> bool {
         self.judgement().awaits_takeover
     }
+
+    fn abstains(&self) -> bool {
+        self.judgement().abstains
+    }
 }

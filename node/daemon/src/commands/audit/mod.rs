@@ -107,7 +107,7 @@ impl Daemon {
         let mut changes = self.peer_monitor.subscribe();
         let is_overdue = || {
             let judgement = self.peer_monitor.judgement();
-            judgement.own.any(Symptoms::DISK)
+            judgement.own.any(Symptoms::STORAGE)
                 && self.cluster().is_some_and(|it| judgement.faulty.contains_key(&it.node()))
         };
         let flushed = async { while is_overdue() && changes.changed().await.is_ok() {} };

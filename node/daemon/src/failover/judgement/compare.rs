@@ -22,11 +22,9 @@ use crate::proto::NodeReport;
 /// The symptoms that count against a follower, and those that count against a voter of the majority. A fault counts only beside
 /// a majority that is clearly better, and so a poor network hides neither much more loss nor a stalled disk.
 ///
-/// The fourth standard blames no node, and only finds a leader that can commit. A voter sends no probes until its start is
+/// The last standard blames no node, and only finds a leader that can commit. A voter sends no probes until its start is
 /// committed, so the majority that this needs may not show otherwise.
-///
-/// The last two disregard the disks, because a slow one looks stalled during most of each flush. A takeover still needs a commit.
-const STANDARDS: [(Symptoms, Symptoms); 6] = [
+const STANDARDS: [(Symptoms, Symptoms); 4] = [
     (Symptoms::FAULTS, Symptoms::union(&[Symptoms::FAULTS, Symptoms::SOME_LOSS])),
     (
         Symptoms::union(&[Symptoms::SEVERE, Symptoms::LOSS]),
@@ -34,11 +32,6 @@ const STANDARDS: [(Symptoms, Symptoms); 6] = [
     ),
     (Symptoms::SEVERE, Symptoms::SEVERE),
     (Symptoms::NONE, Symptoms::NO_LOG),
-    (
-        Symptoms::FAULTS.without(Symptoms::DISK),
-        Symptoms::union(&[Symptoms::FAULTS, Symptoms::SOME_LOSS]).without(Symptoms::DISK),
-    ),
-    (Symptoms::SEVERE.without(Symptoms::DISK), Symptoms::SEVERE.without(Symptoms::DISK)),
 ];
 
 /// What one node knows of the cluster.
@@ -68,7 +61,10 @@ pub struct Comparison {
 impl Evidence<'_> {
     /// Returns `None` if no node could lead a working majority.
     pub fn compare(self) -> Option<Comparison> {
-        STANDARDS.into_iter().find_map(|(standard, for_majority)| {
+        // A slow disk counts only if a majority can do without it.
+        let with_slow = STANDARDS
+            .map(|(it, for_majority)| (it.without(Symptoms::SLOW), for_majority.without(Symptoms::SLOW)));
+        STANDARDS[..1].iter().copied().chain(with_slow).find_map(|(standard, for_majority)| {
             let candidates = self.voters.iter().flatten().copied();
             let candidates = candidates.filter(|node| self.can_lead(*node, for_majority));
             // Each transfer goes to a strictly better node, or to one that reaches it, so the leadership does not circle.
@@ -133,12 +129,14 @@ impl Evidence<'_> {
         let own = self.of(node, node);
         // A leader commits on its followers' disks, but another node would first have to flush its vote.
         let is_able = if Some(node) == self.leader {
-            own == own.only(Symptoms::DISK)
+            own == own.only(Symptoms::STORAGE)
         } else {
             // A leader that is cut off must also consider a node that only the others hear.
             let is_willing =
                 self.reports.get(&node).map_or(self.is_leader_cut_off(), |report| report.may_lead);
-            is_willing && own == Symptoms::NONE && !self.passed_over.contains_key(&node)
+            is_willing
+                && !own.any(for_majority | Symptoms::OWN.without(Symptoms::SLOW))
+                && !self.passed_over.contains_key(&node)
         };
         let counts = |voter: &&NodeId| !self.of(node, **voter).any(for_majority | Symptoms::NO_VOTE);
         let has_majority = |set: &BTreeSet<NodeId>| set.iter().filter(counts).count() > set.len() / 2;

@@ -3,11 +3,17 @@
 
 use raft::LogActivity;
 
-use super::{SYMPTOM_ROUNDS, Symptoms};
+use super::{PROOF_ROUNDS, SYMPTOM_ROUNDS, Symptoms};
 use crate::proto::NodeReport;
 
 /// One entry, such as a large import, can take seconds to apply.
 const APPLY_ROUNDS: u64 = 16 * SYMPTOM_ROUNDS;
+
+/// A flush of this length makes a disk slow. A shorter one would not prove a stall either.
+const SLOW_ROUNDS: u64 = SYMPTOM_ROUNDS + PROOF_ROUNDS;
+
+/// The longest wait after which a slow disk counts as stalled.
+const STALL_ROUNDS_MAX: u64 = 16 * SYMPTOM_ROUNDS;
 
 /// The pings of an idle connection add up to this only after many seconds.
 const PROGRESS_BYTES: u64 = 1_024;
@@ -15,6 +21,8 @@ const PROGRESS_BYTES: u64 = 1_024;
 #[derive(Debug, Default)]
 pub struct LogWatch {
     writes: Wait<u64>,
+    /// The rounds that the last flush has taken.
+    flush_rounds: u64,
     entries: Wait<[u64; 3]>,
     proposals: Wait<u64>,
     apply: Wait<u64>,
@@ -38,11 +46,21 @@ impl LogWatch {
         let is_leader_idle = leader.is_some_and(|it| it.applied >= it.last_log);
         let proposals = self.proposals.update(leader.and(own.proposals), is_leader_idle);
         let entries = self.entries.update(awaits_entries.then_some(received), true);
-        Symptoms::DISK.when(self.writes.update(own.writes, true) >= SYMPTOM_ROUNDS)
+        self.check_disk(own.writes)
             | Symptoms::ENTRIES.when(entries >= SYMPTOM_ROUNDS)
             | Symptoms::PROPOSALS.when(proposals >= SYMPTOM_ROUNDS)
             | Symptoms::APPLY
                 .when(self.apply.update(is_applying.then_some(own.applied), true) >= APPLY_ROUNDS)
+    }
+
+    /// A flush that is no slower than the last one is no stall, or the symptom would come and go with each flush.
+    fn check_disk(&mut self, writes: Option<u64>) -> Symptoms {
+        if self.writes.position.is_some_and(|it| Some(it) != writes) {
+            self.flush_rounds = self.writes.rounds;
+        }
+        let limit = (self.flush_rounds * 3 / 2).clamp(SYMPTOM_ROUNDS, STALL_ROUNDS_MAX);
+        Symptoms::DISK.when(self.writes.update(writes, true) >= limit)
+            | Symptoms::SLOW.when(writes.is_some() && self.flush_rounds >= SLOW_ROUNDS)
     }
 }
 
@@ -59,6 +77,16 @@ impl<P: PartialEq> Wait<P> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slow_disk_has_the_same_symptom_throughout_its_flushes() {
+        for (flush_rounds, expected) in [(80, Symptoms::NONE), (200, Symptoms::SLOW)] {
+            let mut watch = LogWatch::default();
+            let found = Vec::from_iter((0..1_000).map(|round| watch.check_disk(Some(round / flush_rounds))));
+            assert!(found[flush_rounds as usize..].iter().all(|it| *it == expected), "{flush_rounds}");
+            assert!((0..flush_rounds * 2).any(|_| watch.check_disk(Some(99)).any(Symptoms::DISK)), "a stall");
+        }
+    }
 
     #[test]
     fn symptom_is_a_wait_without_progress() {

@@ -82,6 +82,8 @@ pub struct Judgement {
     pub blocked: Option<(NodeId, Symptoms)>,
     /// This node is a faulty gateway with a vote, and has lost its segments or its lease.
     pub is_taken_out: bool,
+    /// This node is faulty beside a majority that can do without it, and so does not campaign.
+    pub abstains: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -232,6 +234,8 @@ impl Judge {
         self.blame(seen, leader, (comparison.as_ref(), &undecided), &mut judgement);
         judgement.next_leader = self.choose_leader(leader, comparison.as_ref());
         self.describe_links(&mut judgement);
+        judgement.abstains = judgement.faulty.contains_key(&self.me)
+            && comparison.is_some_and(|it| it.accused.contains_key(&self.me));
         let may_serve = !members.is_witness(self.me) && voters.iter().any(|set| set.contains(&self.me));
         judgement.is_taken_out =
             judgement.faulty.contains_key(&self.me) && may_serve && self.report.serves_nothing;

@@ -23,6 +23,8 @@ impl Symptoms {
     pub const CONGESTED: Symptoms = Symptoms(1 << 5);
     /// A thread of the peer hangs, and it has not withdrawn, for example because it does not hear a successor.
     pub const HUNG: Symptoms = Symptoms(1 << 6);
+    /// The peer's flushes end, but only after seconds. It is still of use as a voter.
+    pub const SLOW: Symptoms = Symptoms(1 << 7);
 
     // The symptoms of a link come in pairs: from the peer to the observer, and from the observer to the peer.
     pub const UDP_IN: Symptoms = Symptoms(1 << 8);
@@ -50,9 +52,10 @@ impl Symptoms {
     pub const SMALL_LOSS_OUT: Symptoms = Symptoms(1 << 25);
     const INBOUND: u32 = 0x155_5500;
 
+    pub const STORAGE: Symptoms = Self::union(&[Self::DISK, Self::SLOW]);
     /// What a node reports of itself.
     pub const OWN: Symptoms =
-        Self::union(&[Self::DISK, Self::ENTRIES, Self::PROPOSALS, Self::APPLY, Self::HUNG]);
+        Self::union(&[Self::STORAGE, Self::ENTRIES, Self::PROPOSALS, Self::APPLY, Self::HUNG]);
     pub const UDP: Symptoms = Self::union(&[Self::UDP_IN, Self::UDP_OUT]);
     pub const LARGE_UDP: Symptoms = Self::union(&[Self::LARGE_UDP_IN, Self::LARGE_UDP_OUT]);
     pub const TCP: Symptoms =
@@ -145,7 +148,7 @@ impl Symptoms {
             ))
         };
         // Heavy loss and a wrong MTU also break connections, so the first finding is the cause.
-        let finding = own(Self::DISK, "cannot flush its log (a stalled disk or storage network)")
+        let finding = own(Self::STORAGE, "cannot flush its log (a stalled disk or storage network)")
             .or_else(|| own(Self::HUNG, "has a thread that hangs"))
             // Datagrams take their keys from a connection.
             .or_else(|| blocked("TCP", Self::TCP_IN).filter(|_| self.any(Self::UDP)))

@@ -25,6 +25,8 @@ enum Defect {
     /// One probe in this many is lost.
     Loss(NodeId, NodeId, u64),
     Disk(NodeId),
+    /// Each flush takes this many rounds.
+    Slow(NodeId, u64),
     Hung(NodeId),
     /// The node serves although it has another defect.
     Serving(NodeId),
@@ -34,7 +36,7 @@ enum Defect {
     Saturated(NodeId),
 }
 
-use Defect::{Disk, Hung, Large, Loss, Old, Paced, Saturated, Serving, Tcp, Udp};
+use Defect::{Disk, Hung, Large, Loss, Old, Paced, Saturated, Serving, Slow, Tcp, Udp};
 
 /// Three voters, of which `A` leads.
 struct Judges {
@@ -104,9 +106,11 @@ impl Judges {
                 self.judges.get_mut(&from).unwrap().on_response(to);
             }
         }
+        let round = self.round;
         let judge = |(&me, judge): (&NodeId, &mut Judge)| {
             let echoes = ALL.map(|to| (to, Symptoms::TCP_OUT.when(has(Tcp(me, to))))).into();
-            let writes = has(Disk(me)).then_some(0);
+            let slow = [80, 140].into_iter().find(|rounds| has(Slow(me, *rounds)));
+            let writes = has(Disk(me)).then_some(0).or(slow.map(|rounds| round / rounds));
             let seen = Observations {
                 members: self.state.members(),
                 voters: &[ALL.into()],
@@ -136,7 +140,7 @@ impl Judges {
 fn only_the_node_that_explains_all_failures_is_faulty() {
     let all_large = [Large(A, B), Large(B, C), Large(C, A)];
     type Case<'a> = (&'a str, bool, &'a [Defect], &'a [NodeId], Option<NodeId>);
-    let cases: [Case<'_>; 19] = [
+    let cases: [Case<'_>; 17] = [
         ("no fault", false, &[], &[], None),
         ("a hung thread", false, &[Hung(C)], &[C], None),
         ("hung threads of a majority", false, &[Hung(B), Hung(C)], &[], None),
@@ -145,8 +149,6 @@ fn only_the_node_that_explains_all_failures_is_faulty() {
         ("the leader's disk", false, &[Disk(A)], &[], None),
         ("the disks of a majority", false, &[Disk(A), Disk(B)], &[], None),
         ("TCP to a follower", false, &[Tcp(A, C), Tcp(B, C)], &[C], None),
-        ("that, beside a slow disk", false, &[Tcp(A, C), Tcp(B, C), Disk(B)], &[C], None),
-        ("TCP to the leader, beside a slow disk", false, &[Tcp(A, B), Tcp(A, C), Disk(C)], &[A], None),
         ("large frames from the leader", false, &[Large(A, B), Large(A, C)], &[A], None),
         ("a link of the leader", false, &[Udp(A, C)], &[], Some(B)),
         ("a link between followers", false, &[Tcp(B, C)], &[], None),
@@ -172,6 +174,33 @@ fn only_the_node_that_explains_all_failures_is_faulty() {
                 is_gateway && faulty.contains(node),
                 "{what}, judged by {node}"
             );
+        }
+    }
+}
+
+#[test]
+fn slow_voter_completes_a_majority_and_is_faulty_only_without_need() {
+    let lossy = [Loss(A, B, 3), Loss(A, C, 3)];
+    for rounds in [80, 140] {
+        let alone = if rounds == 80 { &[][..] } else { &[C] };
+        let cases: [(&[Defect], &[NodeId]); 5] = [
+            (&[], alone),
+            (&[Tcp(A, B), Tcp(C, B)], &[B]),
+            (&[Disk(B)], &[B]),
+            (&[Tcp(A, B), Tcp(A, C)], &[A]),
+            (&lossy, &[A]),
+        ];
+        for (defects, faulty) in cases {
+            for (node, judgement) in
+                Judges::new(false).run(3 * ROUNDS, &[defects, &[Slow(C, rounds)]].concat())
+            {
+                let found = (Vec::from_iter(judgement.faulty.into_keys()), judgement.abstains);
+                assert_eq!(
+                    found,
+                    (faulty.to_vec(), faulty.contains(&node)),
+                    "{defects:?}, {rounds} rounds, {node}"
+                );
+            }
         }
     }
 }

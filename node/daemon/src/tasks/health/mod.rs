@@ -388,7 +388,7 @@ fn node_health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
         _ => format!("there are {voters} voters, which tolerate no more failures than {}", voters - 1),
     });
     let slow = disk::slow_flush_time(&cluster.timings().fsync);
-    let is_stalled = context.monitor.judgement().own.any(Symptoms::DISK);
+    let is_stalled = context.monitor.judgement().own.any(Symptoms::STORAGE);
     observe.check(HealthCode::DiskSlow, is_stalled || slow.is_some(), || {
         match slow.filter(|_| !is_stalled) {
             Some(time) => format!("a flush takes {} ms at the 99th percentile", time.as_millis()),
