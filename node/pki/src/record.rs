@@ -49,14 +49,15 @@ pub fn from_json(record: &CertificateRecord) -> Result<IssuedCertificate, String
     Ok(converted)
 }
 
-/// Returns the name for the record of a certificate with which `peer_id` has logged in: the identity, or its last common name. If
+/// Returns the name for the record of a certificate with which `peer_id` has logged in: the identity, or its common name. If
 /// that is not a valid name, the end of `serial` keeps different holders apart.
 pub fn name_of_peer(peer_id: &str, serial: &[u8]) -> String {
     const WORDS_LEN_MAX: usize = 40;
-    let rest = peer_id.rsplit("CN=").next().unwrap_or_default().replace("\\, ", " ");
-    let common_name = rest.split(", ").next().unwrap_or_default();
-    if check_request(&crate::request(common_name, CertificateKind::User)).is_ok() {
-        return common_name.to_owned();
+    let attributes = peer_id.replace("\\, ", " ");
+    let common_names = Vec::from_iter(attributes.split(", ").filter_map(|it| it.strip_prefix("CN=")));
+    let common_name = if common_names.is_empty() { peer_id.to_owned() } else { common_names.join(" ") };
+    if check_request(&crate::request(&common_name, CertificateKind::User)).is_ok() {
+        return common_name;
     }
     let words = common_name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
     let words: String = words.flat_map(|it| it.chars().chain(['-'])).take(WORDS_LEN_MAX).collect();
@@ -102,7 +103,7 @@ mod tests {
             ("anna@example.org", "anna@example.org"),
             ("CN=ben, O=Example", "ben"),
             ("CN=Miller\\, Carl", "Miller-Carl-02030405"),
-            ("DC=example, CN=Users, CN=Anna Smith", "Anna-Smith-02030405"),
+            ("DC=example, CN=Users, CN=Anna Smith", "Users-Anna-Smith-02030405"),
             ("CN=\u{674e}", "02030405"),
         ] {
             assert_eq!(name_of_peer(peer_id, &[1, 2, 3, 4, 5]), expected);

@@ -6,6 +6,7 @@ mod missed;
 pub(super) mod outputs;
 mod store;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -270,6 +271,12 @@ fn revoke(
             ))
             .hint(format!("pontoon pki list {name}")));
         }
+    }
+    let is_chosen = |it: &&(IssuedCertificate, String)| chosen.iter().any(|own| own.serial == it.0.serial);
+    let subjects = store.presented.iter().filter(is_chosen).map(|(_, id)| id).filter(|id| id.contains('='));
+    if BTreeSet::from_iter(subjects).len() > 1 {
+        return Err(UserError::usage(format!("{name} stands for several subjects; nothing was revoked"))
+            .hint(format!("pontoon pki list {name}, and then repeat this command with each --serial")));
     }
     // A newer certificate does not supersede that of another device.
     chosen.retain(|it| it.revoked_at.is_none() && (!superseded || it.name.eq_ignore_ascii_case(name)));

@@ -8,6 +8,7 @@
 //! | has a CA | has another key | as above if `--dir` names it, or else the cluster | |
 //! | none | | the cluster | the cluster |
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -175,7 +176,7 @@ impl Store {
     pub fn warn_of_presented(&self, revoked: &[IssuedCertificate], context: &Context) {
         let left =
             self.presented.iter().filter(|(it, _)| revoked.iter().all(|other| other.serial != it.serial));
-        let names = Vec::from_iter(left.map(|(it, _)| it.name.clone()));
+        let names = Vec::from_iter(BTreeSet::from_iter(left.map(|(it, _)| it.name.clone())));
         if !names.is_empty() {
             context.out.warn(&format!(
                 "warning: only logins have shown valid certificates of {}, and the cluster may lack others; `pontoon pki list` \

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use crypto::Secret;
-use crypto::certificate::{Certificate, IssuerId, RawKey, RevocationList};
+use crypto::certificate::{Certificate, IssuerId, RawKey, RevocationList, without_replaced};
 use crypto::container::{Contents, put_leaf_first};
 use crypto::signature::{PrivateKeyError, SigningKey, VerifyingKey};
 use ipsec::policy::Identity;
@@ -247,9 +247,11 @@ impl CredentialDirs {
         let now_s = crate::crl_cache::local_time_s();
         let authorities = self.certificates_in(&self.authorities());
         files.sort_by_cached_key(|file| {
-            let chain = self.chain(self.certificates(file).unwrap_or_default());
-            !chain.iter().all(|it| it.is_valid_at(now_s))
-                || chain.last().is_some_and(|it| has_only_expired_issuers(it, &authorities, now_s))
+            let mut chain = self.chain(self.certificates(file).unwrap_or_default());
+            let roots = Vec::from_iter(chain.extract_if(chain.len().min(1).., |it| it.is_self_issued()));
+            let sent = Vec::from_iter(without_replaced(&chain, &roots, now_s));
+            !sent.iter().all(|it| it.is_valid_at(now_s))
+                || sent.last().is_some_and(|it| has_only_expired_issuers(it, &authorities, now_s))
         });
         let found = files.into_iter().map(|file| self.with_key(file)).reduce(Result::or);
         found.unwrap_or_else(|| {

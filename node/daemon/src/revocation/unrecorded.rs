@@ -64,12 +64,18 @@ impl Unrecorded {
         self.holders.iter().map(describe).collect()
     }
 
-    /// Forgets what has been recorded since, or is no longer trusted. From now on, it adds the certificates of `issuers`.
+    /// Forgets what has been recorded since, or is no longer accepted. From now on, it adds the certificates of `issuers`.
     pub fn update(&mut self, state: &State, gateway: &Gateway, issuers: BTreeSet<IssuerId>) {
         self.issuers = issuers;
         if !self.holders.is_empty() {
             let trusted = trusted_cas(gateway);
-            self.holders.retain(|link, _| trusted.contains(&link.issuer));
+            let is_in_crl = |link: &PathLink| {
+                gateway.revocations.lists_of(link.issuer).iter().any(|it| it.contains(&link.serial))
+            };
+            let now_s = local_time_s();
+            self.holders.retain(|link, (_, until)| {
+                trusted.contains(&link.issuer) && now_s <= *until && !is_in_crl(link)
+            });
             let link =
                 |it: &IssuedCertificate| PathLink { issuer: IssuerId(it.issuer), serial: it.serial.clone() };
             state.certificates().iter().for_each(|it| _ = self.holders.remove(&link(it)));
