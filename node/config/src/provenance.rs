@@ -23,7 +23,8 @@ const BACKDATING_S: i64 = 86_400;
 
 type Fingerprint = [u8; 8];
 
-/// Stands for the certificates in the revisions that an earlier release has dropped.
+/// As `chain`, stands for the certificates in the revisions that an earlier release has dropped. `leaf` is then the Unix time
+/// before which they were issued.
 const UNKNOWN: Fingerprint = [0; 8];
 
 /// The chain of each connection.
@@ -53,8 +54,9 @@ enum Origin {
 }
 
 impl Provenance {
-    /// `history` begins with the revision in force, and goes back.
-    pub fn of(history: &[GatewaySource]) -> Provenance {
+    /// `history` begins with the revision in force, and goes back. If earlier revisions were dropped, `dropped_before_s` is the Unix
+    /// time of its oldest.
+    pub fn of(history: &[GatewaySource], dropped_before_s: Option<i64>) -> Provenance {
         // `config certificate` and a rollback keep an earlier dialect.
         let has_record =
             |it: &&GatewaySource| it.dialect() >= Dialect::V6 || it.files.contains_key(PROVENANCE_MARKER);
@@ -64,8 +66,13 @@ impl Provenance {
         let mut revisions = history.chunk_by(|a, b| a.files == b.files).rev().map(|it| it[0].chains());
         let mut before = revisions.next().unwrap_or_default();
         let mut record = Provenance::default();
-        for in_force in before.values().map(|it| fingerprint(it)) {
-            record.add(Entry { in_force, leaf: UNKNOWN, chain: UNKNOWN, is_superseded: true });
+        for (chain, at) in before.values().filter_map(|it| Some((it, dropped_before_s?.min(it[0].valid.0)))) {
+            record.add(Entry {
+                in_force: fingerprint(chain),
+                leaf: at.to_be_bytes(),
+                chain: UNKNOWN,
+                is_superseded: true,
+            });
         }
         for after in revisions {
             record.follow(&before, &after, Origin::Unknown);
@@ -75,14 +82,16 @@ impl Provenance {
         record
     }
 
-    pub fn supersedes(&self, new: &[Certificate], old: &[Certificate]) -> bool {
-        self.entries(new, old).any(|it| it.is_superseded)
+    /// Returns `None` if `new` has not followed `old`, as far as the record knows.
+    pub fn supersedes(&self, new: &[Certificate], old: &[Certificate]) -> Option<bool> {
+        self.entries(new, old).map(|it| it.is_superseded).max()
     }
 
-    /// Returns whether `chain` may have superseded further certificates under an earlier release.
-    pub fn is_incomplete(&self, chain: &[Certificate]) -> bool {
-        let in_force = fingerprint(chain);
-        self.0.iter().any(|it| it.in_force == in_force && it.chain == UNKNOWN)
+    /// Returns whether `new` may have superseded `old` in a revision that an earlier release has dropped.
+    pub fn may_have_dropped(&self, new: &[Certificate], old: &Certificate) -> bool {
+        let in_force = fingerprint(new);
+        let mut unknown = self.0.iter().filter(|it| it.in_force == in_force && it.chain == UNKNOWN);
+        unknown.any(|it| old.valid.0 < i64::from_be_bytes(it.leaf))
     }
 
     /// Returns the entries by which `new` follows `old`.
@@ -107,16 +116,19 @@ impl Provenance {
                 // That release let an outdated file bring back an old certificate.
                 Origin::Unknown => newer_by_s > if goes_back { 0 } else { -BACKDATING_S },
             };
-            let inherited = self.0.iter().filter(|it| it.in_force == chain && it.chain != in_force);
+            // Two roots of one organization are different CAs.
+            let has_same_ca = old[0].issuer == new[0].issuer || old.len().min(new.len()) > 1;
+            let is_superseded =
+                bypasses_file || newer_by_s >= 0 && has_same_ca && is_renewal(&old[0], &new[0]);
+            let is_inherited = |it: &&Entry| {
+                it.in_force == chain && it.chain != in_force && (is_superseded || it.chain != UNKNOWN)
+            };
+            let inherited = self.0.iter().filter(is_inherited);
             added.extend(inherited.map(|it| Entry {
                 in_force,
                 is_superseded: it.is_superseded || bypasses_file,
                 ..*it
             }));
-            // Two roots of one organization are different CAs.
-            let has_same_ca = old[0].issuer == new[0].issuer || old.len().min(new.len()) > 1;
-            let is_superseded =
-                bypasses_file || newer_by_s >= 0 && has_same_ca && is_renewal(&old[0], &new[0]);
             added.extend((bypasses_file || !goes_back).then_some(Entry {
                 in_force,
                 leaf,
@@ -163,10 +175,15 @@ impl Provenance {
 }
 
 impl GatewaySource {
-    /// Continues the record of `history`, which is as for `Provenance::of`. A change that `installs` has bypassed the file.
+    /// Continues the record of `history`, as `Provenance::of` reads it. A change that `installs` has bypassed the file.
     /// Needs cluster version 6.
-    pub fn note_provenance(&mut self, history: &[GatewaySource], installs: bool) {
-        let mut record = Provenance::of(history);
+    pub fn note_provenance(
+        &mut self,
+        history: &[GatewaySource],
+        dropped_before_s: Option<i64>,
+        installs: bool,
+    ) {
+        let mut record = Provenance::of(history, dropped_before_s);
         let (before, after) = (history.first().map(GatewaySource::chains).unwrap_or_default(), self.chains());
         record.follow(&before, &after, if installs { Origin::Command } else { Origin::File });
         // A rollback has the record of its own revision.
@@ -185,18 +202,21 @@ impl GatewaySource {
     }
 }
 
-/// Returns the distinct pairs of a connection's old and new chain. A new connection may be one that was renamed.
+/// Returns the distinct pairs of a connection's old and new chain. A chain that arrives under a new name, while another leaves
+/// with its name, may be that of a renamed connection.
 fn changes<'a>(before: &'a Chains, after: &'a Chains) -> Vec<(&'a [Certificate], &'a [Certificate])> {
-    let mut gone =
-        Vec::from_iter(before.iter().filter(|(name, _)| !after.contains_key(*name)).map(|(_, old)| old));
+    let lacks = |chains: &Chains, chain: &Vec<Certificate>| chains.values().all(|it| it != chain);
+    let gone = before.iter().filter(|(name, old)| !after.contains_key(*name) && lacks(after, old));
+    let mut gone = Vec::from_iter(gone.map(|(_, old)| old));
     gone.dedup();
     let mut pairs = Vec::new();
     for (name, new) in after {
-        for old in before.get(name).map_or_else(|| gone.clone(), |old| vec![old]) {
-            let pair = (&old[..], &new[..]);
-            if old != new && !pairs.contains(&pair) && is_same_gateway(&old[0], &new[0]) {
-                pairs.push(pair);
-            }
+        let old = before
+            .get(name)
+            .or_else(|| gone.first().copied().filter(|_| gone.len() == 1 && lacks(before, new)));
+        let Some(pair) = old.map(|old| (&old[..], &new[..])) else { continue };
+        if pair.0 != pair.1 && !pairs.contains(&pair) && is_same_gateway(&pair.0[0], &new[0]) {
+            pairs.push(pair);
         }
     }
     pairs

@@ -15,16 +15,15 @@ use crate::source::referenced_files;
 use crate::{Diagnostic, GatewaySource, compile_committed, rejection_error};
 
 impl GatewaySource {
-    /// Puts the certificates and keys of the revision in force in place of those that they have replaced. `history` begins with
-    /// that revision, and goes back. If earlier revisions were dropped, `dropped_before_s` is the Unix time of its oldest.
-    /// Returns the names of the certificates' files. Fails if the renewal of one does not fit this source.
+    /// Puts the certificates and keys of the revision in force in place of those that they have replaced. The arguments are those
+    /// of `Provenance::of`. Returns the names of the certificates' files. Fails if the renewal of one does not fit this source.
     pub fn keep_renewed(
         &mut self,
         history: &[GatewaySource],
         dropped_before_s: Option<i64>,
     ) -> Result<Vec<String>, UserError> {
         let Some(current) = history.first() else { return Ok(Vec::new()) };
-        let record = Provenance::of(history);
+        let record = Provenance::of(history, dropped_before_s);
         let (text, mut kept) = (self.toml.clone(), Vec::new());
         let (model, current_model) = (Table::parse(&text).0, Table::parse(&current.toml).0);
         let mut in_force = Vec::new();
@@ -35,14 +34,13 @@ impl GatewaySource {
         }
         let now_s = crate::crl_cache::local_time_s();
         let gives_way = |old: &[Certificate], new: &[Certificate]| {
-            let dropped_before_s = dropped_before_s.filter(|_| record.is_incomplete(new));
-            // A file may move a connection to the certificate of another.
-            let is_unknown = dropped_before_s.is_some() || in_force.iter().all(|(chain, ..)| chain != old);
-            let is_older = record.supersedes(new, old)
-                || is_unknown && seems_superseded(&old[0], &new[0], dropped_before_s);
-            let renews = is_renewal(&new[0], &old[0]) && new[0].valid.0 < old[0].valid.0;
+            // A file may move a connection to the certificate of another, and a rebuilt cluster has no record.
+            let is_unused = in_force.iter().all(|(chain, ..)| chain != old);
+            let seems_older =
+                record.may_have_dropped(new, &old[0]) || is_unused && is_later(&new[0], &old[0]);
+            let is_older = record.supersedes(new, old).unwrap_or(seems_older) && !is_later(&old[0], &new[0]);
             let ends_outage = new[0].valid.1 < now_s && now_s <= old[0].valid.1;
-            is_older && is_same_gateway(&old[0], &new[0]) && !renews && !ends_outage
+            is_older && is_same_gateway(&old[0], &new[0]) && !ends_outage
         };
         let named = credential_files(&model);
         let is_gone = |name: &&str| !named.values().any(|names| names.contains(name));
@@ -59,12 +57,18 @@ impl GatewaySource {
             // The connection may have been renamed. Then its identity selects the certificate.
             let choices = [of(&|it| connections.contains(it)), of(&|it| sharing.contains(&it)), of(&is_gone)];
             let candidates = choices.into_iter().find(|it| !it.is_empty()).unwrap_or_default();
-            let own = of(&|it| connections.contains(it));
-            if own.iter().any(|(chain, ..)| *chain != own[0].0)
-                && let Some((.., names)) = own.iter().find(|(chain, ..)| gives_way(applied, chain))
+            // One file cannot hold different certificates for its connections.
+            let mut rivals = of(&|it| connections.contains(it));
+            if rivals.is_empty() {
+                rivals.extend(candidates.iter().filter(|(chain, ..)| gives_way(applied, chain)));
+            }
+            if rivals.iter().any(|(chain, ..)| *chain != rivals[0].0)
+                && let Some((.., names)) = rivals.iter().find(|(chain, ..)| gives_way(applied, chain))
             {
-                let why =
-                    format!("of the connections that name it, only {} has that renewal", names.join(", "));
+                let why = format!(
+                    "of the connections that have used it, only {} has that renewal",
+                    names.join(", ")
+                );
                 return Err(misfit(chain_file, UserError::usage(why)));
             }
             if candidates.iter().any(|(chain, ..)| chain == applied) {
@@ -75,7 +79,7 @@ impl GatewaySource {
                 let name = connections.iter().find(|it| names.contains(it)).unwrap_or(&connections[0]);
                 let attempt = self.substituted([chain, key], Some(name), true);
                 // Without a record, a certificate that fits where the other does not is no predecessor.
-                (attempt.is_ok() || record.supersedes(parsed, applied)).then_some(attempt)
+                (attempt.is_ok() || record.supersedes(parsed, applied).is_some()).then_some(attempt)
             });
             let renewed = attempts.reduce(Result::or);
             let Some(renewed) = renewed else { continue };
@@ -165,11 +169,9 @@ impl GatewaySource {
     }
 }
 
-/// Returns whether `old` seems to predate `new` although no record says so: the cluster was rebuilt, or an earlier release has
-/// dropped the revisions from before the Unix time `dropped_before_s`.
-fn seems_superseded(old: &Certificate, new: &Certificate, dropped_before_s: Option<i64>) -> bool {
-    let may_be_dropped = dropped_before_s.is_some_and(|at| old.valid.0 < at);
-    old.valid.0 < new.valid.0 && (may_be_dropped || is_renewal(old, new) && old.valid.1 <= new.valid.1)
+/// Returns whether the same CA has issued `new` after `old`, and it lasts at least as long.
+fn is_later(new: &Certificate, old: &Certificate) -> bool {
+    is_renewal(old, new) && old.valid.0 < new.valid.0 && old.valid.1 <= new.valid.1
 }
 
 pub(crate) fn is_same_gateway(old: &Certificate, new: &Certificate) -> bool {
@@ -294,17 +296,17 @@ mod tests {
         let (mut old, files) =
             (stored(&[["a", "gw.pem", "gw.key"]], "").with_dialect(Dialect::V6), with_all_files("").files);
         old.files.remove("both.pem");
-        old.note_provenance(&[], false);
+        old.note_provenance(&[], None, false);
         let mut current = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
-        current.note_provenance(from_ref(&old), true);
+        current.note_provenance(from_ref(&old), None, true);
         let mut applied = old.clone();
         assert_eq!(applied.keep_renewed(&[current.clone()], None).unwrap(), ["gw.pem"]);
-        applied.note_provenance(from_ref(&current), false);
+        applied.note_provenance(from_ref(&current), None, false);
         assert_eq!(applied, current, "an unchanged file makes no revision");
 
         let (mut mistaken, mut undone) = (old.clone(), current.clone());
-        mistaken.note_provenance(from_ref(&current), true);
-        undone.note_provenance(from_ref(&mistaken), false);
+        mistaken.note_provenance(from_ref(&current), None, true);
+        undone.note_provenance(from_ref(&mistaken), None, false);
         assert_eq!(
             old.keep_renewed(&[undone], None).unwrap(),
             ["gw.pem"],
@@ -321,13 +323,46 @@ mod tests {
             [("new.pem", "gw.pem"), ("new.key", "gw.key")]
                 .map(|(to, from)| (to.to_owned(), files[from].clone())),
         );
-        pilot.note_provenance(&[], false);
+        pilot.note_provenance(&[], None, false);
         let mut moved = GatewaySource { toml: stored(&[own("a"), own("b")], "").toml, ..pilot.clone() };
         assert!(moved.keep_renewed(from_ref(&pilot), None).unwrap().is_empty());
 
         let mut installed = pilot.with_certificate(&files["gw.pem"], &files["gw.key"], Some("a")).unwrap();
-        installed.note_provenance(from_ref(&pilot), true);
+        installed.note_provenance(from_ref(&pilot), None, true);
         assert_eq!(pilot.keep_renewed(&[installed], None).unwrap(), ["gw.pem"]);
+    }
+
+    #[test]
+    fn edit_that_removes_one_connection_and_adds_another_replaces_no_certificate() {
+        let (site, files) = (["site", "both.pem", "both.pem"], with_all_files("").files);
+        let mut old = stored(&[site, ["rw", "gw.pem", "gw.key"]], "").with_dialect(Dialect::V6);
+        old.files.extend(["gw.pem", "gw.key"].map(|name| (name.to_owned(), files[name].clone())));
+        let toml = stored(&[["guest", "gw.pem", "gw.key"], ["rw", "gw.pem", "gw.key"]], "").toml;
+        let mut edited = GatewaySource { toml, ..old.clone() };
+        edited.note_provenance(from_ref(&old), None, true);
+        assert!(old.keep_renewed(&[edited], None).unwrap().is_empty());
+    }
+
+    #[test]
+    fn only_revisions_that_an_earlier_release_dropped_are_guessed() {
+        let from = |organization: &str, year| {
+            let name = rcgen::DnType::OrganizationName;
+            let root = Ca::root_with("root", |it| it.distinguished_name.push(name, organization));
+            let own = root.issue_with("gateway", &["gw.example.org"], Key::P256, |params| {
+                params.not_before = rcgen::date_time_ymd(year, 1, 1);
+            });
+            let [chain, key] = [own.certificate, own.key].map(|it| Secret::from(it.into_bytes()));
+            stored(&[["a", "gw.pem", "gw.key"]], "").with_certificate(&chain, &key, None).unwrap()
+        };
+        for (dropped_at_upgrade, year, is_kept) in
+            [(Some(i64::MAX), 2023, true), (Some(i64::MAX), 2025, false), (None, 2023, false)]
+        {
+            let last = from("public", 2024);
+            let mut upgraded = last.clone().with_dialect(Dialect::V6);
+            upgraded.note_provenance(&[last], dropped_at_upgrade, false);
+            let kept = from("corp", year).keep_renewed(&[upgraded], Some(i64::MAX)).unwrap();
+            assert_eq!(!kept.is_empty(), is_kept, "{dropped_at_upgrade:?} {year}");
+        }
     }
 
     #[test]
@@ -347,7 +382,7 @@ mod tests {
     #[test]
     fn change_of_the_ca_by_a_file_can_be_reverted_by_a_file() {
         let mut old = stored(&[["a", "gw.pem", "gw.key"]], "").with_dialect(Dialect::V6);
-        old.note_provenance(&[], false);
+        old.note_provenance(&[], None, false);
         let staging = Ca::root_with("staging", |it| {
             it.distinguished_name.push(rcgen::DnType::OrganizationName, "staging")
         });
@@ -355,7 +390,7 @@ mod tests {
         let [chain, key] = [own.certificate, own.key].map(|it| Secret::from(it.into_bytes()));
         for bypasses_file in [false, true] {
             let mut current = old.with_certificate(&chain, &key, None).unwrap();
-            current.note_provenance(from_ref(&old), bypasses_file);
+            current.note_provenance(from_ref(&old), None, bypasses_file);
             let kept = old.clone().keep_renewed(&[current, old.clone()], None).unwrap();
             assert_eq!(!kept.is_empty(), bypasses_file);
         }
@@ -369,7 +404,7 @@ mod tests {
         let [first, second] = [(); 2].map(|()| public.issue("gateway", &["gw.example.org"], Key::P256));
         let repaired = format!("{}{}", second.certificate, public.certificate);
         let mut history = vec![stored(&[["a", "gw.pem", "gw.key"]], "").with_dialect(Dialect::V6)];
-        history[0].note_provenance(&[], false);
+        history[0].note_provenance(&[], None, false);
         for (chain, key, installs) in [
             (&first.certificate, &first.key, false),
             (&second.certificate, &second.key, true),
@@ -377,13 +412,13 @@ mod tests {
         ] {
             let [chain, key] = [chain, key].map(|it| Secret::from_slice(it.as_bytes()));
             let mut next = history[0].with_certificate(&chain, &key, None).unwrap();
-            next.note_provenance(&history, installs);
+            next.note_provenance(&history, None, installs);
             history.insert(0, next);
         }
         for (older, stored) in history[1..].iter().flat_map(|it| [(it, 1), (it, history.len())]) {
             let mut applied = older.clone();
             assert_eq!(applied.keep_renewed(&history[..stored], None).unwrap(), ["gw.pem"]);
-            applied.note_provenance(&history, false);
+            applied.note_provenance(&history, None, false);
             assert_eq!(applied, history[0]);
         }
     }
@@ -445,12 +480,12 @@ mod tests {
         for (dialect, stored_revisions) in [(Dialect::V2, 2), (Dialect::V6, 1)] {
             let file = stored(&[["a", "gw.pem", "gw.key"], ["b", "both.pem", "both.pem"]], "");
             let (mut old, files) = (file.with_dialect(dialect), with_all_files("").files);
-            old.note_provenance(&[], false);
+            old.note_provenance(&[], None, false);
             let mut new = old.with_certificate(&files["gw.pem"], &files["gw.key"], Some("a")).unwrap();
-            new.note_provenance(from_ref(&old), true);
+            new.note_provenance(from_ref(&old), None, true);
             let (mut applied, history) = (old.clone(), [new, old]);
             applied.keep_renewed(&history[..stored_revisions], None).unwrap();
-            applied.note_provenance(&history, false);
+            applied.note_provenance(&history, None, false);
             assert_eq!(applied, history[0]);
         }
     }
@@ -460,7 +495,7 @@ mod tests {
         let (old, files) = (stored(&[["a", "gw.pem", "gw.key"]], ""), with_all_files("").files);
         let new = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
         let mut upgraded = new.clone().with_dialect(Dialect::V6);
-        upgraded.note_provenance(&[new, old.clone()], false);
+        upgraded.note_provenance(&[new, old.clone()], None, false);
         assert_eq!(old.with_dialect(Dialect::V6).keep_renewed(&[upgraded], None).unwrap(), ["gw.pem"]);
     }
 

@@ -403,7 +403,7 @@ pub const RESTRICTIONS_MARKER: &str = "pontoon:reject-radius-restrictions";
 pub(crate) const PATH_RULES_MARKER: &str = "pontoon:rfc-5280-paths";
 
 /// Likewise for the record of the gateway's certificates.
-pub(crate) const PROVENANCE_MARKER: &str = "pontoon:certificate-record";
+pub const PROVENANCE_MARKER: &str = "pontoon:certificate-record";
 
 /// The names of the entries that mark the dialect of a revision. They are stored in the log: never change them.
 const DIALECT_MARKERS: [(Dialect, &str); 5] = [

@@ -9,6 +9,7 @@ use node_api as api;
 use node_api::error::{Exit, UserError};
 use node_api::text::abridged;
 use node_config::crl_files::{self, CrlRemoval, CrlReview};
+use node_config::source::PROVENANCE_MARKER;
 use node_config::{GatewaySource, rejection_error};
 use node_observe::Event;
 use raft_base::blocking::run_blocking;
@@ -306,8 +307,12 @@ impl Change {
         if !self.changes.is_empty() {
             return Ok(false);
         }
-        let current = self.current.clone();
-        Ok(*current == *source || blocking(move || current.relocated()).await?.as_ref() == Some(source))
+        let without_record = |mut it: GatewaySource| {
+            it.files.remove(PROVENANCE_MARKER);
+            it
+        };
+        let [current, source] = [&*self.current, source].map(GatewaySource::clone).map(without_record);
+        Ok(current == source || blocking(move || current.relocated()).await? == Some(source))
     }
 
     /// Runs `commit` with the new policy if every live node can enforce the change. The result has `more_notices` too.

@@ -7,7 +7,7 @@ use node_api::text::abridged;
 use node_config::GatewaySource;
 
 use crate::ControlResult;
-use crate::config::{ConfigSource, ConfigStore, blocking};
+use crate::config::{ConfigStore, blocking};
 
 /// The most peers, networks and changes of access that the notices list.
 const LISTED_MAX: usize = 10;
@@ -54,10 +54,7 @@ pub(crate) async fn keep_renewed<B: ConfigStore>(
     if source.named_files().all(is_stored) {
         return Ok((source, Vec::new()));
     }
-    let history = history(backend);
-    let oldest = history.last().map(|it| &it.about).filter(|it| it.revision > 1);
-    let dropped_before_s = oldest.and_then(|it| unix_time_s(&it.applied_at));
-    let history: Vec<_> = history.into_iter().map(|it| it.source).collect();
+    let (history, dropped_before_s) = history(backend);
     blocking(move || {
         let kept = source.keep_renewed(&history, dropped_before_s)?;
         Ok((source, kept))
@@ -74,18 +71,22 @@ pub(crate) async fn with_provenance<B: ConfigStore>(
     if Dialect::of_cluster_version(backend.cluster_version()?) < Dialect::V6 {
         return Ok(source);
     }
-    let history = Vec::from_iter(history(backend).into_iter().map(|it| it.source));
+    let (history, dropped_before_s) = history(backend);
     blocking(move || {
-        source.note_provenance(&history, installs);
+        source.note_provenance(&history, dropped_before_s, installs);
         source
     })
     .await
 }
 
-/// Returns the stored revisions, newest first.
-fn history<B: ConfigStore>(backend: &B) -> Vec<ConfigSource> {
+/// Returns the stored revisions, newest first, and the Unix time of the oldest if earlier ones were dropped.
+fn history<B: ConfigStore>(backend: &B) -> (Vec<GatewaySource>, Option<i64>) {
     let current = backend.config_source(None).map_or(0, |it| it.about.revision);
-    (1..=current).rev().map_while(|revision| backend.config_source(Some(revision)).ok()).collect()
+    let stored =
+        Vec::from_iter((1..=current).rev().map_while(|revision| backend.config_source(Some(revision)).ok()));
+    let oldest = stored.last().map(|it| &it.about).filter(|it| it.revision > 1);
+    let dropped_before_s = oldest.and_then(|it| unix_time_s(&it.applied_at));
+    (stored.into_iter().map(|it| it.source).collect(), dropped_before_s)
 }
 
 fn unix_time_s(rfc3339: &str) -> Option<i64> {

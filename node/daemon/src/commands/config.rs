@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crypto::Secret;
 use crypto::certificate::Revocations;
 use futures_util::StreamExt;
 use ipsec::admission::{self, Deletion};
@@ -299,11 +300,16 @@ fn enforce_timeout(timing: &node_config::Timing, bytes: usize) -> Duration {
     ENFORCE_TIMEOUT.max(timing.raft.lag_max()) + ENFORCE_TIMEOUT_PER_MIB * (bytes >> 20) as u32
 }
 
+/// The record of the gateway's certificates also tells what came between a revision and its rollback.
+fn without_record(configuration: &Configuration) -> impl Iterator<Item = (&String, &Secret)> {
+    configuration.files.iter().filter(|(name, _)| *name != node_config::source::PROVENANCE_MARKER)
+}
+
 fn revision_info(state: &State, configuration: &Configuration) -> ConfigRevision {
     let same = |older: &&Arc<Configuration>| {
         older.revision < configuration.revision
             && older.toml == configuration.toml
-            && older.files == configuration.files
+            && without_record(older).eq(without_record(configuration))
     };
     ConfigRevision {
         revision: configuration.revision,
