@@ -246,12 +246,21 @@ impl CredentialDirs {
         files.retain(|file| self.certificates(file).is_ok_and(|all| id.is_named_by(&all[0])));
         let now_s = crate::crl_cache::local_time_s();
         let authorities = self.certificates_in(&self.authorities());
+        let is_self_signed = |file: &String| self.certificates(file).is_ok_and(|all| all[0].is_self_issued());
+        // Peers that trust a CA would refuse a self-signed leftover.
+        let expects_ca = files
+            .iter()
+            .find(|file| self.with_key((*file).clone()).is_ok())
+            .is_some_and(|it| !is_self_signed(it));
         files.sort_by_cached_key(|file| {
             let mut chain = self.chain(self.certificates(file).unwrap_or_default());
             let roots = Vec::from_iter(chain.extract_if(chain.len().min(1).., |it| it.is_self_issued()));
             let sent = Vec::from_iter(without_replaced(&chain, &roots, now_s));
-            !sent.iter().all(|it| it.is_valid_at(now_s))
-                || sent.last().is_some_and(|it| has_only_expired_issuers(it, &authorities, now_s))
+            expects_ca && is_self_signed(file)
+                || !sent.iter().all(|it| it.is_valid_at(now_s))
+                || sent.last().is_some_and(|it| {
+                    has_only_expired_issuers(it, &[&authorities[..], &roots].concat(), now_s)
+                })
         });
         let found = files.into_iter().map(|file| self.with_key(file)).reduce(Result::or);
         found.unwrap_or_else(|| {
