@@ -116,10 +116,7 @@ impl Provenance {
                 // That release let an outdated file bring back an old certificate.
                 Origin::Unknown => newer_by_s > if goes_back { 0 } else { -BACKDATING_S },
             };
-            // Two roots of one organization are different CAs.
-            let has_same_ca = old[0].issuer == new[0].issuer || old.len().min(new.len()) > 1;
-            let is_superseded =
-                bypasses_file || newer_by_s >= 0 && has_same_ca && is_renewal(&old[0], &new[0]);
+            let is_superseded = bypasses_file || newer_by_s >= 0 && is_renewal(old, new);
             let is_inherited = |it: &&Entry| {
                 it.in_force == chain && it.chain != in_force && (is_superseded || it.chain != UNKNOWN)
             };

@@ -33,12 +33,12 @@ impl GatewaySource {
             }
         }
         let now_s = crate::crl_cache::local_time_s();
-        let gives_way = |old: &[Certificate], new: &[Certificate]| {
+        let gives_way = |old: &[Certificate], new: &[Certificate], has_same_name: bool| {
             // A file may move a connection to the certificate of another, and a rebuilt cluster has no record.
             let is_unused = in_force.iter().all(|(chain, ..)| chain != old);
-            let seems_older =
-                record.may_have_dropped(new, &old[0]) || is_unused && is_later(&new[0], &old[0]);
-            let is_older = record.supersedes(new, old).unwrap_or(seems_older) && !is_later(&old[0], &new[0]);
+            let is_recorded =
+                record.supersedes(new, old).unwrap_or(has_same_name && record.may_have_dropped(new, &old[0]));
+            let is_older = (is_recorded || is_unused && is_later(new, old)) && !is_later(old, new);
             let ends_outage = new[0].valid.1 < now_s && now_s <= old[0].valid.1;
             is_older && is_same_gateway(&old[0], &new[0]) && !ends_outage
         };
@@ -54,16 +54,21 @@ impl GatewaySource {
             let of = |is_meant: &dyn Fn(&&str) -> bool| {
                 Vec::from_iter(in_force.iter().filter(|(.., names)| names.iter().any(is_meant)))
             };
-            // The connection may have been renamed. Then its identity selects the certificate.
-            let choices = [of(&|it| connections.contains(it)), of(&|it| sharing.contains(&it)), of(&is_gone)];
+            // The connection may have been renamed, unless the file gives that certificate to another.
+            let mut renamed = of(&is_gone);
+            renamed
+                .retain(|(chain, ..)| chain == applied || chains.iter().all(|(_, other, _)| other != chain));
+            let choices = [of(&|it| connections.contains(it)), of(&|it| sharing.contains(&it)), renamed];
             let candidates = choices.into_iter().find(|it| !it.is_empty()).unwrap_or_default();
             // One file cannot hold different certificates for its connections.
             let mut rivals = of(&|it| connections.contains(it));
-            if rivals.is_empty() {
-                rivals.extend(candidates.iter().filter(|(chain, ..)| gives_way(applied, chain)));
+            let has_same_name = !rivals.is_empty();
+            let gives_way = |chain: &[Certificate]| gives_way(applied, chain, has_same_name);
+            if !has_same_name {
+                rivals.extend(candidates.iter().filter(|(chain, ..)| gives_way(chain)));
             }
             if rivals.iter().any(|(chain, ..)| *chain != rivals[0].0)
-                && let Some((.., names)) = rivals.iter().find(|(chain, ..)| gives_way(applied, chain))
+                && let Some((.., names)) = rivals.iter().find(|(chain, ..)| gives_way(chain))
             {
                 let why = format!(
                     "of the connections that have used it, only {} has that renewal",
@@ -74,7 +79,7 @@ impl GatewaySource {
             if candidates.iter().any(|(chain, ..)| chain == applied) {
                 continue;
             }
-            let renewals = candidates.into_iter().filter(|(chain, ..)| gives_way(applied, chain));
+            let renewals = candidates.into_iter().filter(|(chain, ..)| gives_way(chain));
             let attempts = renewals.filter_map(|(parsed, chain, key, names)| {
                 let name = connections.iter().find(|it| names.contains(it)).unwrap_or(&connections[0]);
                 let attempt = self.substituted([chain, key], Some(name), true);
@@ -170,8 +175,8 @@ impl GatewaySource {
 }
 
 /// Returns whether the same CA has issued `new` after `old`, and it lasts at least as long.
-fn is_later(new: &Certificate, old: &Certificate) -> bool {
-    is_renewal(old, new) && old.valid.0 < new.valid.0 && old.valid.1 <= new.valid.1
+fn is_later(new: &[Certificate], old: &[Certificate]) -> bool {
+    is_renewal(old, new) && old[0].valid.0 < new[0].valid.0 && old[0].valid.1 <= new[0].valid.1
 }
 
 pub(crate) fn is_same_gateway(old: &Certificate, new: &Certificate) -> bool {
@@ -190,8 +195,11 @@ fn misfit(file: &str, error: UserError) -> UserError {
         .hint("--accept-risk older-certificate")
 }
 
-pub(crate) fn is_renewal(old: &Certificate, new: &Certificate) -> bool {
-    old != new && operator(old) == operator(new)
+/// Returns whether these are different certificates of one CA. Two roots of one organization are different CAs.
+pub(crate) fn is_renewal(old: &[Certificate], new: &[Certificate]) -> bool {
+    let have_intermediates = old.len().min(new.len()) > 1;
+    old[0] != new[0]
+        && (old[0].issuer == new[0].issuer || have_intermediates && operator(&old[0]) == operator(&new[0]))
 }
 
 /// Returns the organization in the name of the issuer, or else the whole name. A public CA alternates between intermediates.
@@ -427,11 +435,13 @@ mod tests {
     fn rebuilt_cluster_keeps_a_newer_certificate_of_the_same_ca() {
         let from = |ca: &str, year| {
             let organization = rcgen::DnType::OrganizationName;
-            let root = Ca::root_with(&format!("R{year}"), |it| it.distinguished_name.push(organization, ca));
-            let own = root.issue_with("gateway", &["gw.example.org"], Key::P256, |params| {
+            let middle = Ca::root("root")
+                .intermediate(&format!("R{year}"), |it| it.distinguished_name.push(organization, ca));
+            let own = middle.issue_with("gateway", &["gw.example.org"], Key::P256, |params| {
                 params.not_before = rcgen::date_time_ymd(year, 1, 1);
             });
-            let [chain, key] = [own.certificate, own.key].map(|it| Secret::from(it.into_bytes()));
+            let [chain, key] =
+                [own.certificate + &middle.certificate, own.key].map(|it| Secret::from(it.into_bytes()));
             stored(&[["a", "gw.pem", "gw.key"]], "").with_certificate(&chain, &key, None).unwrap()
         };
         for (ca, year, is_kept) in [("corp", 2023, true), ("corp", 2025, false), ("public", 2023, false)] {
