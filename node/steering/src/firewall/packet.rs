@@ -154,6 +154,7 @@ impl Packet<'_> {
             Field::Meta(libc::NFT_META_OIF) => self.to?.index?.to_ne_bytes().to_vec(),
             Field::Meta(libc::NFT_META_NFPROTO) => vec![self.family() as u8],
             Field::Meta(libc::NFT_META_L4PROTO) => vec![self.protocol],
+            Field::KernelIpsec => vec![0],
             Field::Conntrack(libc::NFT_CT_STATE) => self.state.to_ne_bytes().to_vec(),
             Field::Conntrack(libc::NFT_CT_STATUS) => {
                 return Some(STATUS_DNAT.to_ne_bytes().map(|known| (0, known)).to_vec());

@@ -42,6 +42,8 @@ pub enum Field {
     Network(usize),
     /// The transport header from this offset.
     Transport(usize),
+    /// One byte: whether the kernel's own IPsec has decrypted the packet, or will encrypt it.
+    KernelIpsec,
     #[default]
     Unknown,
 }
@@ -61,6 +63,16 @@ pub enum Verdict {
 const RANGE_SREG: u16 = 1;
 const RANGE_OP: u16 = 2;
 const RANGE_ENDS: [u16; 2] = [3, 4];
+
+/// The keys of `meta ipsec` and `rt ipsec`, and the attributes of the latter.
+const META_SECPATH: i32 = 25;
+const RT_XFRM: i32 = 4;
+const RT_DREG: u16 = 1;
+const RT_KEY: u16 = 2;
+
+/// The offset of `flags` in struct xt_policy_info, and their bit for `--pol none`.
+const XT_POLICY_FLAGS_AT: usize = 304;
+const XT_POLICY_NONE: u16 = 4;
 
 /// Attributes of a match or target of iptables.
 const EXTENSION_NAME: u16 = 1;
@@ -94,11 +106,17 @@ pub(crate) fn rules(list: &[u8], mut read_set: impl FnMut(&str) -> Option<Vec<Ve
         match text(expression, EXPR_NAME).as_str() {
             "counter" | "log" => {}
             "meta" if in_register(META_DREG) => {
-                register.field = number(data, META_KEY).map_or(Field::Unknown, Field::Meta);
+                register.field = match number(data, META_KEY) {
+                    Some(META_SECPATH) => Field::KernelIpsec,
+                    key => key.map_or(Field::Unknown, Field::Meta),
+                };
             }
             "ct" if in_register(CT_DREG) => {
                 register.field = number(data, CT_KEY).map_or(Field::Unknown, Field::Conntrack);
             }
+            "rt" if in_register(RT_DREG) && is(RT_KEY, RT_XFRM) => register.field = Field::KernelIpsec,
+            // It ends the rule for a packet without such a state.
+            "xfrm" => conditions.push(kernel_ipsec(true)),
             "payload" if in_register(PAYLOAD_DREG) => {
                 register.field = match number(data, PAYLOAD_BASE).zip(number(data, PAYLOAD_OFFSET)) {
                     Some((libc::NFT_PAYLOAD_NETWORK_HEADER, at)) => Field::Network(at as usize),
@@ -195,8 +213,17 @@ pub(crate) fn xt_match(name: &str, revision: i32, info: &[u8]) -> Vec<Condition>
         ("udp", 0) => xt_ports(info.get(..9).unwrap_or_default()),
         ("tcp", 0) => xt_ports(info.get(..12).unwrap_or_default()),
         ("multiport", 1) => vec![xt_multiport(info).unwrap_or_default()],
+        ("policy", 0) => {
+            let flags =
+                info.get(XT_POLICY_FLAGS_AT..).and_then(<[u8]>::first_chunk).copied().map(u16::from_ne_bytes);
+            vec![flags.map(|flags| kernel_ipsec(flags & XT_POLICY_NONE == 0)).unwrap_or_default()]
+        }
         _ => vec![Condition::default()],
     }
+}
+
+fn kernel_ipsec(applies: bool) -> Condition {
+    Condition { field: Field::KernelIpsec, values: vec![vec![applies.into()]], ..Condition::default() }
 }
 
 /// Translates struct xt_udp or xt_tcp: source ports, destination ports, TCP's option and flags, and the inversions.
