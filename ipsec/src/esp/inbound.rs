@@ -16,14 +16,14 @@ use super::child::Child;
 use super::flow::{Ports, protocol};
 use super::lifetime::Age;
 use super::mss::Clamp;
-use super::table::{Event, Table, raise};
+use super::table::{ChildIndex, Event, Table, raise};
 use super::tunnel;
 use super::{DropReason, Flow, IcmpError, access, icmp_error};
 use crate::policy::access::Target;
 use crate::policy::snat::is_alias;
 use crate::record::Path;
 use crate::spec::{ESP_HEADER_LEN, ESP_TRAILER_LEN};
-use crate::types::{EspSeq, Millis, Segment};
+use crate::types::{ChildSpi, EspSeq, Millis, Segment};
 use crate::wire;
 
 /// The interval at which a Child SA reports packets that it does not follow.
@@ -136,7 +136,39 @@ impl Table {
         child.check_limits(child.octets_in, seq.0, &mut self.events);
 
         let inner = tunnel::read_trailer(plain)?;
-        let inner = &mut plain[..inner];
+        let is_delivered = self.accept::<false>(now, index, &mut plain[..inner], arrival.tos)?;
+        let start = ESP_HEADER_LEN + protection.iv_len();
+        Ok(is_delivered.then_some(start..start + inner))
+    }
+
+    /// Checks a packet of `pontoon trace` as if the Child SA had decrypted it, and counts nothing. Returns the tunnel's MTU.
+    pub fn accept_probe(
+        &mut self,
+        now: Millis,
+        spi_in: ChildSpi,
+        inner: &mut [u8],
+    ) -> Result<usize, DropReason> {
+        self.served(spi_in.segment()).ok_or(DropReason::NotOwner)?;
+        let index = *self.by_spi.get(&spi_in.0).ok_or(DropReason::UnknownSpi)?;
+        self.accept::<true>(now, index, inner, 0)?;
+        Ok(self.child(index).map_or(0, |child| child.inner_mtu.min(self.device_mtu)))
+    }
+
+    /// Checks and adjusts a decrypted packet. Returns false for a fragment that is held.
+    #[inline]
+    fn accept<const IS_PROBE: bool>(
+        &mut self,
+        now: Millis,
+        index: ChildIndex,
+        inner: &mut [u8],
+        outer_tos: u8,
+    ) -> Result<bool, DropReason> {
+        let Some(Some(child)) = self.children.get_mut(index.0 as usize) else {
+            return Err(DropReason::UnknownSpi);
+        };
+        let deny = |child: &Child, flow: &Flow| {
+            if IS_PROBE { DropReason::Access } else { child.stats.denied.record(flow) }
+        };
         let own = Flow::of(inner).map_err(|_| DropReason::Malformed)?;
         // An alias of `snat` stands for a service address, which the selectors or the access rules may exclude.
         if is_alias(own.source) || is_alias(own.destination) {
@@ -152,15 +184,15 @@ impl Table {
         }
         let mut flow = own;
         if child.installed.permit.is_some() && access::payload_at(inner).is_none() {
-            return Err(child.stats.denied.record(&flow));
+            return Err(deny(child, &flow));
         }
         let is_tracked = flow.is_fragment && needs_ports(child, &flow);
         if is_tracked {
             flow = self.fragments.resolve(Some(child.ike), &flow, now);
             if flow.ports == Ports::Hidden {
-                tunnel::merge_ecn(inner, flow.tos, arrival.tos)?;
+                tunnel::merge_ecn(inner, flow.tos, outer_tos)?;
                 self.fragments.hold(Some(child.ike), &flow, inner, now);
-                return Ok(None);
+                return Ok(false);
             }
         }
         if let Err(reason) = child.selectors.admit_inbound(&flow) {
@@ -172,7 +204,7 @@ impl Table {
             if child.last_allowed == Some(target) || permit.may_reach(target) {
                 child.last_allowed = Some(target);
             } else if !access::is_answer(permit, &child.selectors, inner, &own, &flow) {
-                return Err(child.stats.denied.record(&flow));
+                return Err(deny(child, &flow));
             }
         }
         // An error about another peer's packet could lower the path MTU to that peer (RFC 4301, 6.2). A site's router
@@ -185,21 +217,20 @@ impl Table {
         let Some(Some(child)) = self.children.get_mut(index.0 as usize) else {
             return Err(DropReason::UnknownSpi);
         };
-        tunnel::merge_ecn(inner, flow.tos, arrival.tos)?;
+        tunnel::merge_ecn(inner, flow.tos, outer_tos)?;
         while is_tracked && let Some(fragment) = self.fragments.release(Some(child.ike), &flow) {
             if let Some(group_counters) = &child.installed.group_counters {
                 group_counters.inbound.add(1, fragment.len() as u64);
             }
-            self.released.push((spi.segment(), fragment));
+            self.released.push((child.spi_in.segment(), fragment));
         }
         if let Some(clamp) = Clamp::of(inner, child.inner_mtu.min(self.device_mtu)) {
             clamp.apply(inner);
         }
-        if let Some(group_counters) = &child.installed.group_counters {
+        if let Some(group_counters) = child.installed.group_counters.as_ref().filter(|_| !IS_PROBE) {
             group_counters.inbound.add(1, inner.len() as u64);
         }
-        let start = ESP_HEADER_LEN + protection.iv_len();
-        Ok(Some(start..start + inner.len()))
+        Ok(true)
     }
 }
 

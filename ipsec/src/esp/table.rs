@@ -452,6 +452,13 @@ impl Table {
         Ok(self.select(fragment).ok().filter(|other| peer(*other) == peer(index)).unwrap_or(index))
     }
 
+    /// Like `select`, but fails unless the result belongs to the same IKE SA as `sibling`.
+    pub fn select_within_ike_sa(&self, flow: &Flow, sibling: ChildSpi) -> Result<ChildIndex, DropReason> {
+        let index = self.select(flow)?;
+        let is_same = self.child(index).map(Child::ike) == self.find(sibling).map(Child::ike);
+        is_same.then_some(index).ok_or(DropReason::NoPolicy)
+    }
+
     /// Make before break.
     //= IK-71
     fn may_send_on(&self, child: &Child) -> bool {

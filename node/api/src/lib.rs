@@ -23,6 +23,7 @@ pub mod routes;
 mod sas;
 pub mod sessions;
 pub mod text;
+pub mod trace;
 pub mod usage;
 mod users;
 

@@ -12,7 +12,7 @@ use super::Context;
 
 #[derive(Debug, Args)]
 pub struct DiagnoseArgs {
-    /// An identity or a part of it, an outer address with or without a port, or a connection [default: list the failures of all peers]
+    /// An identity or a part of it, an outer address with or without a port, an inner address, or a connection [default: list the failures of all peers]
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub peer: Option<String>,
 }

@@ -10,7 +10,7 @@ const GROUPS: [(&str, &str); 9] = [
     ("Configure the gateway", "check config user access pki profile"),
     ("Monitor", "status console connections sas sessions routes events wait"),
     ("Control tunnels", "initiate rekey terminate redirect"),
-    ("Troubleshoot", "diagnose log capture"),
+    ("Troubleshoot", "diagnose trace log capture"),
     ("Maintain the cluster", "drain undrain segments upgrade rotate api audit"),
     ("Recover from a disaster", "backup restore recover"),
     ("Other commands", "demo bench version completions man"),

@@ -58,6 +58,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod time;
+mod trace;
 mod upgrade;
 mod user;
 mod version;
@@ -195,6 +196,8 @@ pub enum Command {
     Initiate(initiate::InitiateArgs),
     /// Show why a peer cannot connect, and the change that would fix it
     Diagnose(diagnose::DiagnoseArgs),
+    /// Show why a connected peer and a host cannot reach each other, by following one probe
+    Trace(trace::TraceArgs),
     /// Show recent events; -f follows new ones
     Events(events::EventsArgs),
     /// Show or change the log level of running nodes
@@ -427,6 +430,7 @@ fn execute(command: Command, context: &Context) -> Result<Exit, UserError> {
         Command::Undrain(args) => drain::undrain(args, context),
         Command::Initiate(args) => initiate::execute(args, context),
         Command::Diagnose(args) => diagnose::execute(args, context),
+        Command::Trace(args) => trace::execute(args, context),
         Command::Bench(args) => (context.entries.bench)(&args, &context.out).map(|()| Exit::Done),
     }
 }

@@ -52,6 +52,12 @@ calls! {
         Sessions { query: api::sessions::SessionQuery } -> api::sessions::SessionsPage, Viewer;
         /// Returns the recent attempts of `peer` on all nodes, or the failed attempts of all peers.
         Attempts { peer: Option<String> } -> api::diagnose::Attempts, Viewer;
+        /// Follows one probe between a client and a host.
+        Trace(request: api::trace::TraceRequest) -> api::trace::Trace, Operator,
+            audit(peer = request.peer, host = request.host, port = request.port, from = request.from);
+        /// Like `Trace`, also for a site, whose hosts' addresses the probe may have.
+        TraceSite(request: api::trace::TraceRequest) -> api::trace::Trace, Admin,
+            audit(peer = request.peer, host = request.host, port = request.port, from = request.from);
         /// Returns what a user or another peer may reach, or the rules that allow one destination.
         Access { user: String, destination: Option<String> } -> api::access::Access, Viewer;
         /// Sends this node's events before the response; see `Client::events`.

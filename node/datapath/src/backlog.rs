@@ -87,6 +87,7 @@ impl<C: Clock> WorkerCore<C> {
             | WorkerCommand::Remove { child }
             | WorkerCommand::Confirm { child }
             | WorkerCommand::RaiseEdge { child, .. } => self.install_child(*child, now),
+            WorkerCommand::Inject(injection) => self.install_child(injection.child, now),
             WorkerCommand::Moved { ike, .. } | WorkerCommand::PathMtu { ike, .. } => {
                 self.install_ike(*ike, now)
             }

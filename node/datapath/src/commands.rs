@@ -112,6 +112,8 @@ impl<C: Clock> WorkerCore<C> {
             }
             WorkerCommand::Tap(tap) => self.taps.add(*tap),
             WorkerCommand::Untap { id } => self.taps.remove(id),
+            WorkerCommand::AwaitReply(awaited) => self.traces.add(awaited),
+            WorkerCommand::Inject(injection) => self.inject(now, *injection),
             WorkerCommand::Narrowed(narrowed) => self.traps.set_narrowed(narrowed),
             WorkerCommand::Traps(traps) => {
                 let lost = self.traps.set(traps);

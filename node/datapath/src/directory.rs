@@ -169,6 +169,11 @@ impl Directory {
         self.known.clone()
     }
 
+    /// Returns whether any SA of the cluster admits the packets of `flow`.
+    pub fn carries(&self, flow: &Flow) -> bool {
+        self.read().segment(flow, true).is_some()
+    }
+
     /// Returns the SPIs of all IKE SAs in the directory.
     pub fn spis(&self) -> Vec<Spi> {
         self.read().sas.0.iter().flat_map(HashMap::keys).copied().collect()

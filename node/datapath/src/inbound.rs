@@ -120,14 +120,14 @@ fn open<C: Clock>(
         return;
     }
     core.install_for_arrivals(arena, arrivals, now);
-    let (stats, transit) = (&mut core.stats, &mut core.transit);
+    let WorkerCore { stats, transit, traces, .. } = core;
     let mut unopened = arrivals.iter();
     core.table.open(now, origin, arena, arrivals, &mut |arena, inner| {
         // Packets are opened in order and in place, and the first byte of an ESP packet is its segment.
         let arrival = unopened.find(|arrival| arrival.range.contains(&inner.start));
         let segment = Segment(arrival.map_or(0, |arrival| arena[arrival.range.start]));
         stats.count_opened(segment, inner.len());
-        if !transit.defer(now, segment, arena, &inner) {
+        if !traces.consumes(&arena[inner.clone()]) && !transit.defer(now, segment, arena, &inner) {
             coalescer.push(arena, inner);
         }
     });

@@ -41,6 +41,7 @@
 //! | `early` | packets for Child SAs that are about to be installed |
 //! | `waiting` | inner packets whose SA is waiting for sequence numbers |
 //! | `tap` | copies of one peer's packets, for `pontoon capture` |
+//! | `trace` | the probes of `pontoon trace`, and their replies |
 //! | `traps` | inner packets that trigger a connection |
 
 mod admitted;
@@ -70,6 +71,7 @@ mod related;
 pub mod relay;
 mod replies;
 pub mod tap;
+pub mod trace;
 pub mod traffic;
 pub mod transit;
 pub mod traps;

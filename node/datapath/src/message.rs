@@ -1,7 +1,7 @@
 //! The commands and reports exchanged between the control side and a worker.
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use ipsec::datagram::Datagram;
 use ipsec::esp::{Event, Install, MigratedChild};
@@ -14,6 +14,7 @@ use super::backlog::InheritedSas;
 use super::held::{DigestKey, Forwarded};
 use super::relay::{Owner, RelayLink};
 use super::tap::Tap;
+use super::trace::{Awaited, Injection};
 use super::transit::TunnelRoutes;
 use super::traps::{Trap, Triggered};
 
@@ -82,6 +83,10 @@ pub enum WorkerCommand {
     Tap(Box<Tap>),
     /// Remove the tap of this capture.
     Untap { id: u64 },
+    /// Consume the replies to a probe of `pontoon trace`.
+    AwaitReply(Weak<Awaited>),
+    /// Send such a probe.
+    Inject(Box<Injection>),
 }
 
 impl WorkerCommand {

@@ -106,6 +106,15 @@ impl<C: Clock> EventLoop<C> {
 impl<C: Clock> WorkerCore<C> {
     /// Sends the packets of one flow.
     pub fn send<P: Packets>(&mut self, now: Millis, flow: &Flow, packets: &mut P) {
+        if self.traces.may_consume(flow.destination) {
+            self.send_watched(now, flow, packets)
+        } else {
+            self.send_unwatched(now, flow, packets)
+        }
+    }
+
+    /// Like `send`, for packets that are no reply to a trace.
+    pub(super) fn send_unwatched<P: Packets>(&mut self, now: Millis, flow: &Flow, packets: &mut P) {
         if is_alias(flow.destination) {
             // A reply to a translated connection, which only this node's kernel can match.
             while let Some(packet) = packets.next() {

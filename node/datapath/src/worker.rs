@@ -27,6 +27,7 @@ use super::relay::inlet::{Frames, Inlet, Outlet};
 use super::relay::{Relay, RelayDrop};
 use super::replies::Replies;
 use super::tap::Taps;
+use super::trace::Traces;
 use super::transit::Transit;
 use super::traps::Traps;
 use super::waiting::WaitQueues;
@@ -142,6 +143,7 @@ impl<C: Clock> EventLoop<C> {
                 waiting: WaitQueues::default(),
                 traps: Traps::default(),
                 taps: Taps::default(),
+                traces: Traces::default(),
                 stats: LocalCounters { traffic: counters.traffic.clone(), ..LocalCounters::default() },
                 replies: Replies::default(),
                 relay,

@@ -19,6 +19,7 @@ use super::relay::frame::RelayPayload;
 use super::relay::{Relay, RelayDrop};
 use super::replies::Replies;
 use super::tap::{Envelope, Taps};
+use super::trace::Traces;
 use super::transit::Transit;
 use super::traps::Traps;
 use super::waiting::WaitQueues;
@@ -35,6 +36,7 @@ pub(super) struct WorkerCore<C> {
     pub waiting: WaitQueues<ChildSpi>,
     pub traps: Traps,
     pub taps: Taps,
+    pub traces: Traces,
     pub stats: LocalCounters,
     pub replies: Replies,
     pub relay: Relay,

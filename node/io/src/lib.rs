@@ -13,6 +13,7 @@
 pub mod batch;
 pub mod client_driver;
 pub mod clock;
+pub mod departure;
 pub mod drops;
 pub mod echo;
 pub mod exit_helper;

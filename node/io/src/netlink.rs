@@ -3,6 +3,7 @@
 //! Every route that pontoon adds carries `ROUTE_PROTOCOL`, so that a restarted daemon can find stale routes.
 
 pub(crate) mod dump;
+pub mod next_hop;
 pub mod policy;
 
 use std::io;

@@ -105,7 +105,7 @@ fn ethertype(frames: Frames) -> i32 {
     }
 }
 
-fn address(link: i32, ethertype: u16) -> io::Result<SockAddr> {
+pub(super) fn address(link: i32, ethertype: u16) -> io::Result<SockAddr> {
     // SAFETY: the storage is zeroed and larger than a `sockaddr_ll`, which has no padding that must be set and is
     // valid for all zeros; the length written is that of the type.
     let (_, address) = unsafe {

@@ -64,7 +64,7 @@ use std::time::Duration;
 
 pub use error::SteeringError;
 pub use filter::Filter;
-pub use firewall::{AsymmetryWatch, FirewallCheck, FirewallFindings, FirewallNeeds};
+pub use firewall::{AsymmetryWatch, FirewallCheck, FirewallFindings, FirewallNeeds, dropping_chain};
 use ipsec::policy::Network;
 pub use node_config::{LinkAddress as ServiceAddress, Steering as Mode};
 use node_datapath::relay;

@@ -239,6 +239,7 @@ pub fn all() -> Vec<Scenario> {
         timing::LIST,
         troubleshooting::capture::LIST,
         troubleshooting::diagnose::LIST,
+        troubleshooting::trace::LIST,
         upgrade::certificate_rules::LIST,
         upgrade::rolling::LIST,
         upgrade::unit_user::LIST,

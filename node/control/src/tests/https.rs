@@ -20,7 +20,7 @@ fn lower_roles_have_only_the_listed_calls() {
     );
     assert_eq!(
         paths(|row| row.privilege == Privilege::Operator),
-        "drain initiate move_segment rekey terminate terminate_all undrain user/change user/disable user/enable \
+        "drain initiate move_segment rekey terminate terminate_all trace undrain user/change user/disable user/enable \
          user/import"
     );
 }

@@ -4,6 +4,7 @@
 //! `since` is the lowest cluster version whose releases all know the method. A node of an older release fails the call.
 
 use std::marker::PhantomData;
+use std::net::IpAddr;
 
 use node_api::capture::{Batch, NodePoll};
 use node_api::connections::ConnectionStatus;
@@ -23,6 +24,12 @@ pub struct Method<Q, A> {
 /// Marks a JSON document, which a `DocumentRequest` or a `DocumentResponse` carries.
 #[derive(Debug)]
 pub struct Json<T>(PhantomData<T>);
+
+/// The source, destination, ports and token of a probe.
+pub type WatchedProbe = (IpAddr, IpAddr, Option<[u16; 2]>, u32);
+
+/// The device through which a probe has left the node, and the reply that the node has consumed.
+pub type Sighting = (Option<String>, Option<Vec<u8>>);
 
 macro_rules! methods {
     ($($(#[$doc:meta])* $name:ident = $number:literal, $request:ty => $response:ty, since $since:literal;)+) => {
@@ -105,6 +112,8 @@ methods! {
     RECOVERY_CLAIM = 47, bool => u64, since 5;
     /// Like `CHECKS`, for the gateway with this ID, if that could serve. A witness passes it on (`failover::witness`).
     CHECKS_OF = 48, u64 => CheckReport, since 6;
+    /// Begins to await the reply to a probe, and reports what the node has seen of it (`commands::trace`).
+    TRACE = 49, Json<WatchedProbe> => Json<Sighting>, since 6;
 }
 
 impl<Q, A> Method<Q, A> {
@@ -144,7 +153,7 @@ mod tests {
             SESSION_TIMEOUT=9 LOAD=10 MAC_ADDRESSES=11 SILENCE=12 ROUTED=13 APPLIED=15 USAGE=16 ATTEMPTS=17 \
             SESSIONS=18 HISTORY=19 EVENTS=20 LOG=21 CAPTURE=22 CONSOLE=23 OCSP=24 NOTICE=25 CHECKS=26 \
             SETTINGS=27 REFRESH_REVOCATIONS=28 CLOSE_STRANDED=33 SNAT=35 THROTTLE=41 CONNECTIONS=45 \
-            ACTIVITY=46 RECOVERY_CLAIM=47 CHECKS_OF=48";
+            ACTIVITY=46 RECOVERY_CLAIM=47 CHECKS_OF=48 TRACE=49";
         let current: Vec<String> = ALL.iter().map(|(name, number)| format!("{name}={number}")).collect();
         assert_eq!(current.join(" "), released);
         assert!(ALL.is_sorted_by(|a, b| a.1 < b.1), "the numbers must rise, so that none is used twice");

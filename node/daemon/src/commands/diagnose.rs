@@ -14,10 +14,13 @@ use crate::proto::{AttemptsRequest, AttemptsResponse};
 
 impl Handle<call::Attempts> for Daemon {
     async fn handle(&self, call::Attempts { peer }: call::Attempts) -> ControlResult<Attempts> {
-        self.member()?;
+        let state = self.member()?.state();
         // Logs print the port too. Attempts have none, because it changes within one.
         let address = peer.as_ref().and_then(|text| text.parse::<SocketAddr>().ok());
         let wanted = address.map(|address| address.ip().to_string()).or_else(|| peer.clone());
+        let holder =
+            wanted.as_ref().and_then(|text| state.record(state.lease(text.parse().ok()?)?.holder()?));
+        let wanted = holder.map(|record| record.peer_id.to_string()).or(wanted);
         let request = |_: &Member| AttemptsRequest { peer: wanted.clone() };
         let results = self.fan_out_results(self.all_gateways(), method::ATTEMPTS, request).await;
         let parts = results.into_iter().map(|(member, result)| attempts_of(member.name, result)).collect();

@@ -57,6 +57,10 @@ impl Daemon {
 
     async fn execute_forwarded(&self, call: Call) -> ControlResult<Value> {
         let (serves, what) = match &call {
+            Call::Trace(request) | Call::TraceSite(request) => {
+                let trace = self.trace(request.clone(), matches!(call, Call::TraceSite(_)), false).await?;
+                return Ok(serde_json::json!(trace));
+            }
             Call::Terminate { sa } | Call::Rekey { sa } => (self.serves(*sa), sa.to_string()),
             Call::Initiate { connection } => {
                 (self.mailboxes.get(Segment::of_connection(connection)).is_some(), connection.clone())

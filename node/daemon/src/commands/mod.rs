@@ -37,6 +37,7 @@ pub(crate) mod session_timeout;
 mod sessions;
 mod similar;
 mod terminate;
+mod trace;
 pub mod upgrade;
 mod usage;
 mod users;

@@ -73,6 +73,8 @@ pub struct Daemon {
     pub fingerprint_key: Secret,
     pub(crate) api_certificates: ApiCertificates,
     pub(crate) unrecorded: revocation::unrecorded::Remembered,
+    /// When the recent traces of this node's tunnels began.
+    pub(crate) recent_traces: parking_lot::Mutex<Vec<std::time::Instant>>,
     pub(crate) audit: Auditor,
     steering_up: Arc<AtomicBool>,
     /// Has a receiver while the steering task runs.
@@ -149,6 +151,7 @@ async fn run_daemon(
     let daemon = Arc::new(Daemon {
         audit: Auditor::new(&config.data_dir),
         api_certificates: Default::default(),
+        recent_traces: Default::default(),
         unrecorded: Default::default(),
         node: Node::new(
             config,
@@ -342,6 +345,7 @@ impl Daemon {
         self.serve_forwarded();
         self.serve_session_timeouts();
         self.serve_captures();
+        self.serve_traces();
         self.spawn("radius", dynamic::serve(self.clone(), gateway(), observe(), cluster_clock()));
         for (address, dialled) in self.config.outside_addresses().iter().zip(self.config.dialled_addresses())
         {

@@ -52,6 +52,10 @@ pub fn device_index(name: &str) -> Option<u32> {
     nix::net::if_::if_nametoindex(name).ok()
 }
 
+pub fn device_name(index: u32) -> Option<String> {
+    Some(nix::net::if_::if_indextoname(index).ok()?.to_string_lossy().into_owned())
+}
+
 /// Returns the device that has `ip` with a subnet. Packets to an address without one may arrive on any device.
 pub fn device_with_subnet(ip: IpAddr) -> Option<String> {
     let found = nix::ifaddrs::getifaddrs().ok()?.find(|entry| {

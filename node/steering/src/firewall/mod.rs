@@ -12,6 +12,8 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 pub use asymmetry::AsymmetryWatch;
+use ipsec::esp::Flow;
+use ipsec::esp::flow::Ports;
 use ipsec::esp::flow::protocol::{ESP, TCP, UDP};
 use ipsec::policy::Network;
 use ipsec::policy::snat::ALIASES;
@@ -140,6 +142,25 @@ impl FirewallCheck {
         found.asymmetric = inputs.asymmetric.and_then(|flow| blocked_asymmetric(tables, &devices, flow));
         found
     }
+}
+
+/// Names a chain that is certain to drop a packet of `flow`, which opens a connection unless it `is_reply`. Without the device
+/// `to`, it goes to the host itself. Blocks while it reads the rules.
+pub fn dropping_chain(from: &str, to: Option<&str>, flow: &Flow, is_reply: bool) -> Option<String> {
+    let tables = [ruleset::filter_tables(), legacy::filter_tables()].map(Result::unwrap_or_default).concat();
+    let (from, to) = (Interface::named(from), to.map(Interface::named));
+    let destination_port = match flow.ports {
+        Ports::Visible { destination, .. } if flow.protocol == TCP => Some(destination),
+        _ => None,
+    };
+    let packet = Packet {
+        protocol: flow.protocol,
+        state: if is_reply { ESTABLISHED } else { NEW },
+        source: host(flow.source),
+        destination_port,
+        ..packet_to(host(flow.destination), &from, to.as_ref())
+    };
+    packet.dropped_by(&tables)
 }
 
 fn common_prefix(networks: &[Network], is_ipv4: bool) -> Option<Network> {

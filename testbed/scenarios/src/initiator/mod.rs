@@ -34,7 +34,7 @@ scenarios! {
 
 pub(crate) const BRANCH: &str = "branch";
 const SITE: &str = "10.20.0.0/24";
-const SITE_HOST: Ipv4Addr = Ipv4Addr::new(10, 20, 0, 1);
+pub(crate) const SITE_HOST: Ipv4Addr = Ipv4Addr::new(10, 20, 0, 1);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the gateway configuration. `ours` and `theirs` are the authentication settings of each side.

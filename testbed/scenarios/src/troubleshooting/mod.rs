@@ -2,3 +2,4 @@
 
 pub(crate) mod capture;
 pub(crate) mod diagnose;
+pub(crate) mod trace;

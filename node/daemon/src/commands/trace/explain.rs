@@ -1,0 +1,360 @@
+//! Turns what the nodes have seen of a probe into the steps of a trace, and asks the kernel about what they have not seen.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+use ipsec::esp::{DropReason, Flow};
+use ipsec::record::IkeRecord;
+use node_api::error::UserError;
+use node_api::trace::Cause;
+use node_config::networks::selector_text;
+use node_control::config::blocking;
+use node_control::{ControlResult, Handle as _, call};
+use node_datapath::trace::{Probe, Reply};
+use node_io::echo::EchoSocket;
+use node_io::netlink::next_hop::NextHop;
+use node_io::netlink::{Netlink, NetlinkError};
+use node_io::nftables::ruleset::{device_index, device_name};
+use node_steering::dropping_chain;
+
+use super::plan::{self, Plan};
+use super::watch::Seen;
+use super::{FURTHER_TIMEOUT, Failure, REPLY_TIMEOUT, Report};
+use crate::commands::POLL_INTERVAL;
+use crate::daemon::Daemon;
+
+const FIREWALL_FIX: &str = "accept the traffic from and to the TUN device there; rules for the kernel's IPsec policy never match \
+     (docs/deploy/firewalls.md)";
+
+impl Daemon {
+    pub(super) fn describe_tunnel(&self, record: &IkeRecord, plan: Option<&Plan>) -> String {
+        let node = &self.config.name;
+        let Some(plan) = plan else { return format!("{} on {node}", record.peer_id) };
+        let (source, child) = (plan.probe.source, &plan.child.name);
+        let silence = if self.has_received_esp(record) { "" } else { "; no ESP has arrived from the peer" };
+        if plan.is_behind_peer {
+            format!("to {} on {node}, child {child}", record.peer_id)
+        } else {
+            format!("{source} on {node}, child {child}{silence}")
+        }
+    }
+
+    /// Adds the last reason for which a missing Child SA was refused.
+    pub(super) async fn with_refusal(&self, mut failure: Failure, record: &IkeRecord) -> Failure {
+        if failure.cause == Cause::ChildMissing {
+            let peer = record.peer_id.to_string();
+            let found = self.handle(call::Attempts { peer: Some(peer.clone()) }).await.unwrap_or_default();
+            let mut own = found.attempts.into_iter().filter(|it| it.peer_id.as_ref() == Some(&peer));
+            if let Some(refused) = own.find(|it| it.cause.is_some() && it.notify.is_some()) {
+                failure.text +=
+                    &format!("; last failure: {} ({})", refused.why, refused.notify.unwrap_or_default());
+                failure.fix = refused.fix.unwrap_or(failure.fix);
+            }
+        }
+        failure
+    }
+
+    pub(super) async fn describe_access(&self, plan: &Plan) -> String {
+        let connection = &plan.record.connection;
+        if !self.gateway.load().connection(connection).is_some_and(|it| it.has_rules) {
+            return format!("connection {connection} has no rules");
+        }
+        if plan.is_behind_peer {
+            return format!("the peer may answer {}", plan.probe.source);
+        }
+        let Probe { destination, ports, .. } = plan.probe;
+        let service =
+            ports.map_or_else(|| format!("{}", plan.probe.protocol()), |[_, port]| format!("tcp/{port}"));
+        let wanted = call::Access {
+            user: plan.record.peer_id.to_string(),
+            destination: Some(format!("{destination}[{service}]")),
+        };
+        let connections = self.handle(wanted).await.map(|it| it.connections).unwrap_or_default();
+        let mut grants =
+            connections.into_iter().filter(|it| it.connection == *connection).flat_map(|it| it.grants);
+        grants.find_map(|it| it.rule).map_or("a rule allows it".to_owned(), |rule| format!("rule {rule}"))
+    }
+
+    /// For a host behind the peer.
+    pub(super) fn explain_outward(&self, plan: &Plan, seen: &Seen, report: &mut Report) -> Option<Failure> {
+        let (Probe { source, destination, .. }, peer) = (plan.probe, plan.record.path.peer);
+        report.pass("sent", format!("from {source} to {destination}, in ESP to {}", peer.ip()));
+        if let Some(reply) = seen.reply {
+            return replied(plan, reply, report);
+        }
+        if self.has_received_esp(&plan.record) {
+            let fix = format!(
+                "check that {destination} is up, has a route to {source}, and that its firewall and the peer's admit it"
+            );
+            return Some(no_reply(Cause::HostSilent, "; earlier ESP packets of the peer have arrived", fix));
+        }
+        let carrier = if plan.record.path.encapsulates() { "UDP port 4500" } else { "IP protocol 50" };
+        let fix = format!(
+            "check that {carrier} passes to and from {}, and then the peer's routes and firewall",
+            peer.ip()
+        );
+        Some(no_reply(Cause::NoEsp, ", and no ESP at all has arrived from the peer", fix))
+    }
+
+    /// For a host on our side, or behind another tunnel.
+    pub(super) async fn explain_inward(
+        &self,
+        plan: &Plan,
+        seen: &Seen,
+        report: &mut Report,
+    ) -> ControlResult<Option<Failure>> {
+        let (node, probe, host) = (&self.config.name, plan.probe, plan.probe.destination);
+        let tun = self.config.interfaces.as_ref().map(|it| it.tun.clone()).unwrap_or_default();
+        let Some((forwarder, device)) = &seen.departure else {
+            if let Some(reply @ (Reply::Answer | Reply::Reset)) = seen.reply {
+                report.pass("forwarded", format!("to {node} itself"));
+                return Ok(replied(plan, reply, report));
+            }
+            return self.not_forwarded(probe, &tun).await.map(Some);
+        };
+        let is_transit = *device == tun;
+        let flow = Flow::of(&probe.request(0));
+        if is_transit && flow.is_ok_and(|it| !self.worker.directory().carries(&it)) {
+            let text = format!(
+                "{host} is behind a tunnel, but none is up that carries packets from {}",
+                probe.source
+            );
+            let fix = "connect that peer, and let its selectors include the source".to_owned();
+            return Ok(Some(Failure { step: "forwarded", cause: Cause::NoRoute, text, fix }));
+        }
+        let elsewhere = if forwarder == node { String::new() } else { format!(" on {forwarder}") };
+        let way = if is_transit { "another tunnel" } else { device };
+        report.pass("forwarded", format!("by {way}{elsewhere} to {host}"));
+        if let Some(reply) = seen.reply {
+            return Ok(replied(plan, reply, report));
+        }
+        if let Some(chain) = find_chain(device, Some(&tun), probe.answer(), true).await? {
+            return Ok(Some(no_reply(
+                Cause::Firewall,
+                &format!("; {chain} on {node} drops it"),
+                FIREWALL_FIX.to_owned(),
+            )));
+        }
+        if is_transit || !answers_node(probe, device).await {
+            let also = if is_transit { String::new() } else { format!(", nor to {node}'s own address") };
+            let fix =
+                format!("check that {host} is up, and that its firewall and any on the way admit the probe");
+            return Ok(Some(no_reply(Cause::HostSilent, &also, fix)));
+        }
+        Ok(Some(no_reply(
+            Cause::NoRouteBack,
+            &format!(", although the host answers {node}'s own address"),
+            self.way_back(plan),
+        )))
+    }
+
+    async fn not_forwarded(&self, probe: Probe, tun: &str) -> ControlResult<Failure> {
+        let (node, host) = (&self.config.name, probe.destination);
+        let failure =
+            |cause, text, fix: &str| Ok(Failure { step: "forwarded", cause, text, fix: fix.to_owned() });
+        let failed = |error: NetlinkError| UserError::failed("the probe was not forwarded").why(error);
+        let netlink = Netlink::open().map_err(failed)?;
+        let neighbour = match netlink
+            .next_hop(device_index(tun).unwrap_or(0), probe.source, host)
+            .await
+            .map_err(failed)?
+        {
+            NextHop::None => {
+                let fix = format!(
+                    "add a route to {host} on all gateways; `ip route get {host} from {} iif {tun}` shows the kernel's reason",
+                    probe.source
+                );
+                return failure(Cause::NoRoute, format!("{node} has no route to {host}"), &fix);
+            }
+            NextHop::Local => None,
+            NextHop::Neighbour { link, address } => {
+                Some((link, address, device_name(link).unwrap_or_default()))
+            }
+        };
+        let device = neighbour.as_ref().map(|(.., device)| device.as_str());
+        if let Some(chain) = find_chain(tun, device, probe.request(0), false).await? {
+            return failure(Cause::Firewall, format!("{chain} on {node} drops the probe"), FIREWALL_FIX);
+        }
+        match neighbour {
+            Some((link, address, device))
+                if netlink.is_unresolved(link, address).await.map_err(failed)? =>
+            {
+                let request = if host.is_ipv4() { "ARP requests" } else { "neighbour solicitations" };
+                let fix = format!("check that {address} is up, and on the network of {device}");
+                failure(Cause::NoNeighbour, format!("{address} does not answer {request} on {device}"), &fix)
+            }
+            Some((.., device)) => {
+                let text = format!(
+                    "{node} has a route by {device}, but the probe has not left; a firewall rule probably drops it"
+                );
+                failure(
+                    Cause::Firewall,
+                    text,
+                    "look for the rule whose counter rises in `nft list ruleset` or `iptables -vnL`",
+                )
+            }
+            None => failure(
+                Cause::HostSilent,
+                format!("{host} is {node} itself, which does not answer"),
+                "check its input rules",
+            ),
+        }
+    }
+
+    fn way_back(&self, plan: &Plan) -> String {
+        let (gateway, source) = (self.gateway.load(), plan.probe.source);
+        if gateway.snat.translates(source) {
+            return "let the host's firewall admit the address to which snat translates, and route that address to the gateways".to_owned();
+        }
+        let pool = gateway
+            .pools
+            .iter()
+            .flat_map(|it| &it.addresses)
+            .find(|it| it.contains(source))
+            .map(ToString::to_string);
+        let selector =
+            plan.child.remote_ts.iter().find(|it| plan::contains(it, source) && !it.start.is_unspecified());
+        let network =
+            pool.or(selector.map(|it| selector_text(&ipsec::policy::Selector::addresses(it.start, it.end))));
+        let via = self.inside_addresses().into_iter().find(|it| it.is_ipv4() == source.is_ipv4());
+        format!(
+            "add a route to {} via {}, on that host or its router; or let its firewall admit that network",
+            network.unwrap_or(source.to_string()),
+            via.map_or("the gateways".to_owned(), |it| it.to_string())
+        )
+    }
+
+    /// The window of a Child SA outlasts a takeover, unlike its counters.
+    fn has_received_esp(&self, record: &IkeRecord) -> bool {
+        let stats = record.children.iter().filter_map(|it| self.worker.known_stats(it.spi_in));
+        stats.into_iter().any(|it| it.edge.load(Relaxed) > 0)
+    }
+}
+
+pub(super) fn dropped(plan: &Plan, reason: DropReason) -> Failure {
+    let (Probe { source, destination, .. }, peer) = (plan.probe, plan.record.peer_id.to_string());
+    let show = format!("`pontoon access {}` shows its rules", node_api::output::shell_quoted(&peer));
+    let (step, cause, text, fix) = match reason {
+        DropReason::Access if plan.is_behind_peer => {
+            let text = format!("no rule lets {peer} answer {source}");
+            (
+                "access",
+                Cause::Denied,
+                text,
+                format!("add that address to `from` of a rule, or choose another --from; {show}"),
+            )
+        }
+        DropReason::Access => {
+            let text = format!("no rule lets {peer} reach {}", target(plan.probe));
+            ("access", Cause::Denied, text, format!("add it to `to` of a rule; {show}"))
+        }
+        DropReason::NoPolicy => {
+            let text = format!("another tunnel carries the packets to {destination}");
+            (
+                "selectors",
+                Cause::OutsideSelectors,
+                text,
+                "trace that peer; `pontoon sas` lists the selectors".to_owned(),
+            )
+        }
+        other => {
+            let text = format!("the packet path drops the probe, with the reason {}", other.label());
+            ("selectors", Cause::Dropped, text, "try again, and see pontoon status".to_owned())
+        }
+    };
+    Failure { step, cause, text, fix }
+}
+
+pub(super) fn small_packets_only(plan: &Plan, mtu: usize) -> Failure {
+    let text =
+        format!("small echo requests are answered, but those of {mtu} bytes vanish without an ICMP error");
+    let fix = if plan.is_behind_peer {
+        "let fragments and ICMP errors pass on the way to the peer, or lower `mtu` of the connection"
+    } else {
+        "correct the MTU on the way to the host, or let the ICMP errors of its routers pass"
+    };
+    Failure { step: "size", cause: Cause::SmallPacketsOnly, text, fix: fix.to_owned() }
+}
+
+pub(super) fn is_too_big(from: IpAddr, kind: u8, code: u8) -> bool {
+    if from.is_ipv4() { (kind, code) == (3, 4) } else { kind == 2 }
+}
+
+fn replied(plan: &Plan, reply: Reply, report: &mut Report) -> Option<Failure> {
+    let (probe, step) = (plan.probe, "reply");
+    let (cause, text, fix) = match reply {
+        Reply::Answer => {
+            let kind = if probe.ports.is_some() { "SYN-ACK" } else { "echo reply" };
+            report.pass(step, format!("{kind} from {}", target(probe)));
+            return None;
+        }
+        Reply::Reset => {
+            let fix =
+                "start the service, or let it listen on that address; a firewall can also send this reset"
+                    .to_owned();
+            (Cause::PortClosed, format!("{} refuses the connection", target(probe)), fix)
+        }
+        Reply::Error { from, kind, code } => {
+            // RFC 792, RFC 1812 (5.2.7.1) and RFC 4443.
+            let (what, look_at) = match (from.is_ipv4(), kind, code) {
+                (true, 3, 0 | 6) | (false, 1, 0) => ("it has no route", "routes"),
+                (true, 3, 1 | 7) | (false, 1, 3) => ("the host is unreachable", "link to the host"),
+                (true, 3, _) | (false, 1, _) => ("it rejects the probe", "firewall"),
+                (true, 11, _) | (false, 3, _) => {
+                    ("the probe has passed too many routers, as in a loop", "routes")
+                }
+                _ => ("an error", "routes and firewall"),
+            };
+            let text = format!("{from} reports that {what} (ICMP type {kind}, code {code})");
+            (Cause::Unreachable, text, format!("check the {look_at} of {from}"))
+        }
+    };
+    Some(Failure { step, cause, text, fix })
+}
+
+fn no_reply(cause: Cause, more: &str, fix: String) -> Failure {
+    Failure { step: "reply", cause, text: format!("none in {} s{more}", REPLY_TIMEOUT.as_secs()), fix }
+}
+
+fn target(Probe { destination, ports, .. }: Probe) -> String {
+    ports.map_or(destination.to_string(), |[_, port]| SocketAddr::new(destination, port).to_string())
+}
+
+/// Names a chain of this node's firewall that is certain to drop `packet`.
+async fn find_chain(
+    from: &str,
+    to: Option<&str>,
+    packet: Vec<u8>,
+    is_reply: bool,
+) -> ControlResult<Option<String>> {
+    let (from, to) = (from.to_owned(), to.map(str::to_owned));
+    blocking(move || dropping_chain(&from, to.as_deref(), &Flow::of(&packet).ok()?, is_reply)).await
+}
+
+/// Repeats the probe from this node's own address. A reset is an answer too.
+async fn answers_node(probe: Probe, device: &str) -> bool {
+    if let Some([_, port]) = probe.ports {
+        let connected =
+            tokio::time::timeout(FURTHER_TIMEOUT, tokio::net::TcpStream::connect((probe.destination, port)))
+                .await;
+        return match connected {
+            Ok(Ok(stream)) => {
+                // Closing it then sends a reset, and leaves no state on either side.
+                _ = stream.set_zero_linger();
+                true
+            }
+            Ok(Err(error)) => error.kind() == std::io::ErrorKind::ConnectionRefused,
+            Err(_) => false,
+        };
+    }
+    let Ok(socket) = EchoSocket::open(device, probe.destination, probe.mark()) else { return false };
+    let (began, is_sent) = (Instant::now(), socket.send(0, 0).is_ok());
+    while is_sent && began.elapsed() < FURTHER_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if socket.receive().is_some() {
+            return true;
+        }
+    }
+    false
+}

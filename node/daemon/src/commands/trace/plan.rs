@@ -1,0 +1,212 @@
+//! Chooses the tunnel, the Child SA, the direction and the source address of a trace.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use crypto::rng::{OsRng, Rng as _};
+use ipsec::esp::Flow;
+use ipsec::esp::selectors::{Selectors, number};
+use ipsec::policy::{Gateway, Selector};
+use ipsec::record::{ChildPhase, ChildRecord, IkeRecord, Phase};
+use node_api::error::UserError;
+use node_api::text::abridged;
+use node_api::trace::{Cause, TraceRequest};
+use node_config::networks::selector_text;
+use node_control::ControlResult;
+use node_datapath::destinations::ChildRoutes;
+use node_datapath::trace::Probe;
+use raft::state::{PeerText, State};
+
+use super::Failure;
+
+/// The most peers or selectors in a message.
+const LISTED_MAX: usize = 5;
+
+/// The first dynamic port (RFC 6335, 6).
+const DYNAMIC_PORTS: u16 = 49_152;
+
+#[derive(Debug)]
+pub struct Plan {
+    pub record: Arc<IkeRecord>,
+    pub child: ChildRecord,
+    /// Otherwise the host is on our side.
+    pub is_behind_peer: bool,
+    pub probe: Probe,
+}
+
+/// A tunnel, with the probe that it can carry.
+type Found = (Arc<IkeRecord>, Result<Plan, Failure>);
+
+/// Refuses the addresses that no tunnel carries. The node itself would reach them.
+pub fn check(request: &TraceRequest) -> ControlResult<()> {
+    let is_special = |ip: &IpAddr| match ip {
+        _ if ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() => true,
+        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
+    };
+    let what = match [request.host].into_iter().chain(request.from).find(is_special) {
+        Some(ip) => format!("{ip} is not a routable unicast address"),
+        None if request.from.is_some_and(|it| it.is_ipv4() != request.host.is_ipv4()) => {
+            "the host and --from are of different families".to_owned()
+        }
+        None if request.port == Some(0) => "the port must not be 0".to_owned(),
+        None => return Ok(()),
+    };
+    Err(UserError::usage(format!("{what}; nothing was sent")))
+}
+
+/// Visits all tunnels. `own` are the preferred sources on our side.
+pub fn find(
+    request: &TraceRequest,
+    state: &State,
+    gateway: &Gateway,
+    own: &[IpAddr],
+) -> ControlResult<Option<Found>> {
+    let (text, address) = (PeerText::new(&request.peer), request.peer.parse::<IpAddr>().ok());
+    let established = || state.records().filter(|it| it.phase == Phase::Established);
+    let kinds: [&dyn Fn(&IkeRecord) -> bool; 3] = [
+        &|it| text.matches(it) || address.is_some_and(|ip| it.inner_addresses.contains(&ip)),
+        &|it| it.connection == request.peer,
+        &|it| address == Some(it.path.peer.ip()),
+    ];
+    let matching = kinds.iter().map(|is_meant| Vec::from_iter(established().filter(|it| is_meant(it))));
+    let Some(mut records) = matching.into_iter().find(|it| !it.is_empty()) else { return Ok(None) };
+    let peers = Vec::from_iter(BTreeSet::from_iter(records.iter().map(|it| it.peer_id.to_string())));
+    if peers.len() > 1 {
+        return Err(UserError::usage(format!(
+            "{:?} stands for several peers; nothing was sent",
+            request.peer
+        ))
+        .hint(format!("name one of {}", abridged(&peers, LISTED_MAX, ", "))));
+    }
+    let mut routes = ChildRoutes::default();
+    routes.update(gateway);
+    records.sort_by_key(|it| std::cmp::Reverse(it.established_at));
+    let plans = records.iter().filter_map(|record| {
+        let routed = routes.destinations(state, record.spi);
+        let priority = routed.iter().map(|it| it.priority).min();
+        Some((priority, plan(request, record, &Vec::from_iter(routed.iter().map(|it| it.selector)), own)?))
+    });
+    Ok(Some(match plans.min_by_key(|(priority, plan)| (!plan.is_behind_peer, *priority)) {
+        Some((_, plan)) => (plan.record.clone(), Ok(plan)),
+        None => (records[0].clone(), Err(without_child(request, &records, gateway))),
+    }))
+}
+
+/// `routed` are the destinations that the cluster sends into the tunnel.
+fn plan(
+    request: &TraceRequest,
+    record: &Arc<IkeRecord>,
+    routed: &[Selector],
+    own: &[IpAddr],
+) -> Option<Plan> {
+    let host = request.host;
+    let local = narrowest(live_children(record).flat_map(|it| &it.local_ts), host);
+    let is_behind_peer =
+        narrowest(routed, host).is_some_and(|remote| local.is_none_or(|local| remote <= local));
+    live_children(record).find_map(|child| {
+        let routed_part =
+            child.remote_ts.iter().flat_map(|it| routed.iter().filter_map(|route| it.intersect(route)));
+        let sources = if is_behind_peer {
+            child.local_ts.clone()
+        } else {
+            routed_part.chain(child.remote_ts.clone()).collect()
+        };
+        let selectors = Selectors::new(&child.local_ts, &child.remote_ts);
+        let is_admitted = |probe: &Probe| {
+            let inbound = if is_behind_peer { probe.answer() } else { probe.request(0) };
+            Flow::of(&inbound).is_ok_and(|flow| selectors.admit_inbound(&flow).is_ok())
+                && Flow::of(&probe.request(0))
+                    .is_ok_and(|flow| !is_behind_peer || selectors.admit_outbound(&flow).is_ok())
+        };
+        let preferred = if is_behind_peer { own } else { &record.inner_addresses };
+        let probes = sources.iter().filter_map(|selector| {
+            let preferred = preferred.iter().copied().find(|ip| contains(selector, *ip));
+            let source = request.from.or(preferred).or(first_host(selector))?;
+            let token = new_token();
+            let from_port =
+                if selector.any_port() { DYNAMIC_PORTS | (token >> 16) as u16 } else { selector.start_port };
+            let probe =
+                Probe { source, destination: host, ports: request.port.map(|to| [from_port, to]), token };
+            (source.is_ipv4() == host.is_ipv4()).then_some(probe)
+        });
+        let probe = probes.into_iter().find(is_admitted)?;
+        Some(Plan { record: record.clone(), child: child.clone(), is_behind_peer, probe })
+    })
+}
+
+pub fn new_token() -> u32 {
+    OsRng.u32()
+}
+
+pub fn no_tunnel(request: &TraceRequest) -> Failure {
+    let peer = node_api::output::shell_quoted(&request.peer);
+    let (text, fix) = (format!("{:?} has no tunnel", request.peer), format!("pontoon diagnose {peer}"));
+    Failure { step: "tunnel", cause: Cause::NoTunnel, text, fix }
+}
+
+/// Explains why no Child SA of `records` carries the probe.
+fn without_child(request: &TraceRequest, records: &[&Arc<IkeRecord>], gateway: &Gateway) -> Failure {
+    let (host, connection) = (request.host, gateway.connection(&records[0].connection));
+    let children = Vec::from_iter(records.iter().flat_map(|it| live_children(it)));
+    let has_host =
+        |local: &[Selector], remote: &[Selector]| narrowest(local.iter().chain(remote), host).is_some();
+    let configured = connection
+        .into_iter()
+        .flat_map(|it| it.children.iter().map(|child| (child, it.service_addresses(gateway))));
+    let configured = Vec::from_iter(
+        configured.filter(|(it, service)| has_host(&it.local_selectors(service), &it.remote_ts)),
+    );
+    let failure = |cause, text, fix: &str| Failure { step: "selectors", cause, text, fix: fix.to_owned() };
+    if let Some((missing, _)) =
+        configured.iter().find(|(it, _)| children.iter().all(|child| child.name != it.name))
+    {
+        let text = format!("{host} belongs to the child {}, which is not up", missing.name);
+        return failure(
+            Cause::ChildMissing,
+            text,
+            "let the peer request that child, or run pontoon initiate",
+        );
+    }
+    let list = |all: &[Selector]| abridged(&Vec::from_iter(all.iter().map(selector_text)), LISTED_MAX, ", ");
+    let pairs = Vec::from_iter(
+        children.iter().map(|it| format!("{} with {}", list(&it.local_ts), list(&it.remote_ts))),
+    );
+    let pairs = if pairs.is_empty() { "no child".to_owned() } else { abridged(&pairs, LISTED_MAX, "; ") };
+    let fix = if children.iter().any(|it| has_host(&it.local_ts, &it.remote_ts)) {
+        "choose a port or a --from that the selectors include"
+    } else if configured.is_empty() {
+        "add the host's network to local_ts or remote_ts of a child, on both sides"
+    } else {
+        "the peer has asked for less than the gateway offers; add the host's network to the peer's selectors"
+    };
+    failure(
+        Cause::OutsideSelectors,
+        format!("the probe to {host} is outside them; the tunnel has {pairs}"),
+        fix,
+    )
+}
+
+fn live_children(record: &IkeRecord) -> impl Iterator<Item = &ChildRecord> {
+    record.children.iter().rev().filter(|it| it.phase == ChildPhase::Live)
+}
+
+pub fn contains(selector: &Selector, ip: IpAddr) -> bool {
+    (selector.start..=selector.end).contains(&ip)
+}
+
+/// Returns the number of further addresses in the smallest of the selectors that contain `ip`.
+fn narrowest<'a>(selectors: impl IntoIterator<Item = &'a Selector>, ip: IpAddr) -> Option<u128> {
+    selectors.into_iter().filter(|it| contains(it, ip)).map(|it| number(it.end) - number(it.start)).min()
+}
+
+/// Skips the address of a network. A selector of all addresses suggests none.
+fn first_host(selector: &Selector) -> Option<IpAddr> {
+    let is_network = number(selector.end) - number(selector.start) > 1;
+    match selector.start {
+        start if start.is_unspecified() => None,
+        IpAddr::V4(start) => Some(IpAddr::V4((start.to_bits() + u32::from(is_network)).into())),
+        IpAddr::V6(start) => Some(IpAddr::V6((start.to_bits() + u128::from(is_network)).into())),
+    }
+}
