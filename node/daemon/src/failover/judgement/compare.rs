@@ -64,7 +64,8 @@ impl Evidence<'_> {
         // A slow disk counts only if a majority can do without it.
         let with_slow = STANDARDS
             .map(|(it, for_majority)| (it.without(Symptoms::SLOW), for_majority.without(Symptoms::SLOW)));
-        STANDARDS[..1].iter().copied().chain(with_slow).find_map(|(standard, for_majority)| {
+        let without_slow = (STANDARDS[0].0, STANDARDS[0].1 | Symptoms::SOMEWHAT_SLOW);
+        [without_slow].into_iter().chain(with_slow).find_map(|(standard, for_majority)| {
             let candidates = self.voters.iter().flatten().copied();
             let candidates = candidates.filter(|node| self.can_lead(*node, for_majority));
             // Each transfer goes to a strictly better node, or to one that reaches it, so the leadership does not circle.
@@ -76,7 +77,15 @@ impl Evidence<'_> {
             let leader = self.leader.filter(|leader| self.can_lead(*leader, tolerant));
             let best = candidates.clone().chain(leader).max_by_key(|&node| {
                 let capacity = self.capacity(node, standard);
-                (capacity > 0, is_in_reach(node), capacity, Some(node) == self.leader, Reverse(node))
+                let is_quick = Some(node) == self.leader || !self.of(node, node).any(Symptoms::SOMEWHAT_SLOW);
+                (
+                    capacity > 0,
+                    is_in_reach(node),
+                    is_quick,
+                    capacity,
+                    Some(node) == self.leader,
+                    Reverse(node),
+                )
             })?;
             let reaches_best =
                 |node: &NodeId| Some(*node) != self.leader && !self.of(*node, best).any(standard);
@@ -129,13 +138,13 @@ impl Evidence<'_> {
         let own = self.of(node, node);
         // A leader commits on its followers' disks, but another node would first have to flush its vote.
         let is_able = if Some(node) == self.leader {
-            own == own.only(Symptoms::STORAGE)
+            !own.any(Symptoms::OWN.without(Symptoms::STORAGE))
         } else {
             // A leader that is cut off must also consider a node that only the others hear.
             let is_willing =
                 self.reports.get(&node).map_or(self.is_leader_cut_off(), |report| report.may_lead);
             is_willing
-                && !own.any(for_majority | Symptoms::OWN.without(Symptoms::SLOW))
+                && !own.any(Symptoms::OWN.without(Symptoms::SLOW))
                 && !self.passed_over.contains_key(&node)
         };
         let counts = |voter: &&NodeId| !self.of(node, **voter).any(for_majority | Symptoms::NO_VOTE);

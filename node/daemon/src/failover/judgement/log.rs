@@ -12,6 +12,9 @@ const APPLY_ROUNDS: u64 = 16 * SYMPTOM_ROUNDS;
 /// A flush of this length makes a disk slow. A shorter one would not prove a stall either.
 const SLOW_ROUNDS: u64 = SYMPTOM_ROUNDS + PROOF_ROUNDS;
 
+/// A shorter flush shows that a disk is no longer slow.
+const QUICK_ROUNDS: u64 = SYMPTOM_ROUNDS / 4;
+
 /// The longest wait after which a slow disk counts as stalled.
 const STALL_ROUNDS_MAX: u64 = 16 * SYMPTOM_ROUNDS;
 
@@ -21,8 +24,9 @@ const PROGRESS_BYTES: u64 = 1_024;
 #[derive(Debug, Default)]
 pub struct LogWatch {
     writes: Wait<u64>,
-    /// The rounds that the last flush has taken.
+    /// The rounds that the longest of the recent flushes has taken.
     flush_rounds: u64,
+    last_log: u64,
     entries: Wait<[u64; 3]>,
     proposals: Wait<u64>,
     apply: Wait<u64>,
@@ -46,21 +50,26 @@ impl LogWatch {
         let is_leader_idle = leader.is_some_and(|it| it.applied >= it.last_log);
         let proposals = self.proposals.update(leader.and(own.proposals), is_leader_idle);
         let entries = self.entries.update(awaits_entries.then_some(received), true);
-        self.check_disk(own.writes)
+        self.check_disk(own.writes, own.last_log)
             | Symptoms::ENTRIES.when(entries >= SYMPTOM_ROUNDS)
             | Symptoms::PROPOSALS.when(proposals >= SYMPTOM_ROUNDS)
             | Symptoms::APPLY
                 .when(self.apply.update(is_applying.then_some(own.applied), true) >= APPLY_ROUNDS)
     }
 
-    /// A flush that is no slower than the last one is no stall, or the symptom would come and go with each flush.
-    fn check_disk(&mut self, writes: Option<u64>) -> Symptoms {
-        if self.writes.position.is_some_and(|it| Some(it) != writes) {
-            self.flush_rounds = self.writes.rounds;
+    /// A flush that is no slower than the recent ones is no stall, or the symptom would come and go with each flush.
+    fn check_disk(&mut self, writes: Option<u64>, last_log: u64) -> Symptoms {
+        let has_appended = std::mem::replace(&mut self.last_log, last_log) != last_log;
+        let has_flushed =
+            self.writes.position.map_or(has_appended && writes.is_none(), |it| Some(it) != writes);
+        if has_flushed {
+            let remembered = if self.writes.rounds < QUICK_ROUNDS { 0 } else { self.flush_rounds * 7 / 8 };
+            self.flush_rounds = self.writes.rounds.max(remembered);
         }
-        let limit = (self.flush_rounds * 3 / 2).clamp(SYMPTOM_ROUNDS, STALL_ROUNDS_MAX);
+        let limit = (2 * self.flush_rounds).clamp(SYMPTOM_ROUNDS, STALL_ROUNDS_MAX);
         Symptoms::DISK.when(self.writes.update(writes, true) >= limit)
             | Symptoms::SLOW.when(writes.is_some() && self.flush_rounds >= SLOW_ROUNDS)
+            | Symptoms::SOMEWHAT_SLOW.when(self.flush_rounds >= SYMPTOM_ROUNDS)
     }
 }
 
@@ -80,11 +89,17 @@ mod tests {
 
     #[test]
     fn slow_disk_has_the_same_symptom_throughout_its_flushes() {
-        for (flush_rounds, expected) in [(80, Symptoms::NONE), (200, Symptoms::SLOW)] {
+        for (flush_rounds, expected) in
+            [(80, Symptoms::SOMEWHAT_SLOW), (200, Symptoms::SOMEWHAT_SLOW | Symptoms::SLOW)]
+        {
             let mut watch = LogWatch::default();
-            let found = Vec::from_iter((0..1_000).map(|round| watch.check_disk(Some(round / flush_rounds))));
+            let found =
+                Vec::from_iter((0..1_000).map(|round| watch.check_disk(Some(round / flush_rounds), 0)));
             assert!(found[flush_rounds as usize..].iter().all(|it| *it == expected), "{flush_rounds}");
-            assert!((0..flush_rounds * 2).any(|_| watch.check_disk(Some(99)).any(Symptoms::DISK)), "a stall");
+            assert!(
+                (0..flush_rounds * 3).any(|_| watch.check_disk(Some(99), 0).any(Symptoms::DISK)),
+                "a stall"
+            );
         }
     }
 

@@ -366,7 +366,7 @@ impl Judge {
             let loss = peer.symptoms().only(Symptoms::ANY_LOSS);
             judgement.losses.extend(peer.report(self.round).map(|_| (node, loss)));
         }
-        judgement.own = Symptoms(self.report.symptoms);
+        judgement.own = Symptoms(self.report.symptoms).only(Symptoms::OWN);
 
         // A node sends no probes while it is down or starting.
         let reports: Vec<&NodeReport> = self.peers.values().filter_map(|it| it.report(self.round)).collect();

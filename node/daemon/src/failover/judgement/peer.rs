@@ -89,7 +89,7 @@ impl Peer {
         if let Some(report) = self.report(round) {
             let theirs = report.of(me);
             MEASURED.into_iter().for_each(|kind| symptoms |= theirs.only(kind).reversed());
-            symptoms |= Symptoms(report.symptoms).only(Symptoms::OWN);
+            symptoms |= Symptoms(report.symptoms).only(Symptoms::OWN | Symptoms::SOMEWHAT_SLOW);
         }
         self.symptoms = symptoms | Symptoms::DOWN.when(seen.down.contains(&peer));
         self.faultless_rounds = if symptoms.any(Symptoms::LINK) { 0 } else { self.faultless_rounds + 1 };

@@ -50,6 +50,8 @@ impl Symptoms {
     /// `MORE_LOSS` is not confined to large frames, so the same cause would show on a link to a witness.
     pub const SMALL_LOSS_IN: Symptoms = Symptoms(1 << 24);
     pub const SMALL_LOSS_OUT: Symptoms = Symptoms(1 << 25);
+    /// Its flushes take long. This is no fault, but it does not prove that another disk is worse, and an election would be slow.
+    pub const SOMEWHAT_SLOW: Symptoms = Symptoms(1 << 26);
     const INBOUND: u32 = 0x155_5500;
 
     pub const STORAGE: Symptoms = Self::union(&[Self::DISK, Self::SLOW]);

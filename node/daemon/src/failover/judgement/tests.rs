@@ -206,6 +206,20 @@ fn slow_voter_completes_a_majority_and_is_faulty_only_without_need() {
 }
 
 #[test]
+fn slow_node_is_no_better_leader_and_no_proof_against_a_slower_one() {
+    let cases: [(&[Defect], &[NodeId]); 2] =
+        [(&[Slow(B, 80), Tcp(A, C)], &[C]), (&[Slow(A, 80), Slow(B, 80), Slow(C, 140)], &[])];
+    for (defects, faulty) in cases {
+        let leader = Judges::new(false).run(2 * ROUNDS, defects).remove(&A).unwrap();
+        assert_eq!(
+            (Vec::from_iter(leader.faulty.into_keys()), leader.next_leader),
+            (faulty.to_vec(), None),
+            "{defects:?}"
+        );
+    }
+}
+
+#[test]
 fn lossy_node_is_found_beside_slight_loss_and_stays_faulty_beside_more() {
     let mut judges = Judges::new(false);
     let mut faulty = |background, own: &[Defect]| {
