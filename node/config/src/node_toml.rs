@@ -12,6 +12,8 @@ pub use super::api_listener::ApiListener;
 use super::history::{self, Retention};
 use super::networks::{address, link_address};
 pub use super::timing::Timing;
+use node_io::nftables::ruleset;
+
 use crate::diagnostic::{Code, InvalidValue, Report, invalid};
 use crate::model::{Located, Table};
 use crate::reader::{Reader, is_name_byte};
@@ -319,7 +321,7 @@ fn link(file: &mut Reader<'_>, key: &'static str, base: &Path, example: &str) ->
     table.finish();
     let addresses =
         addresses.into_iter().map(|at| LinkAddress { ip: at.value.0, prefix: at.value.1 }).collect();
-    Some((Link { device: device?.value, addresses, steering, public, monitor, hook }, tun))
+    Some((Link { device: primary_name(device?.value), addresses, steering, public, monitor, hook }, tun))
 }
 
 fn monitor(table: &mut Reader<'_>, service: &[Located<(IpAddr, u8)>]) -> Vec<IpAddr> {
@@ -342,6 +344,11 @@ fn monitor(table: &mut Reader<'_>, service: &[Located<(IpAddr, u8)>]) -> Vec<IpA
         }
     }
     listed.into_iter().map(|it| it.value).collect()
+}
+
+/// nftables and sysctl do not know a device's alternative names.
+fn primary_name(name: String) -> String {
+    ruleset::device_index(&name).and_then(ruleset::device_name).unwrap_or(name)
 }
 
 fn device_name(text: &str) -> Result<String, InvalidValue> {

@@ -104,7 +104,16 @@ fn forged_sources(env: &TestEnv) -> Result {
     exec::run(world.gateway.command(pontoon::program()?).args(["guard", "--config"]).arg(&node_toml))?;
     ensure!(!is_forwarded(OTHER_CLIENT, "10.10.0.78")?, "after a crash, a client's source is forwarded");
     check_errors("after a crash")?;
+    // An alternative name of the device works too.
+    world.gateway.ip(&format!("link property add dev {OUTER_DEVICE} altname uplink"))?;
+    let renamed = std::fs::read_to_string(&node_toml)?.replace(&format!("\"{OUTER_DEVICE}\""), "\"uplink\"");
+    ensure!(renamed.contains("uplink"), "node.toml names another device");
+    std::fs::write(&node_toml, renamed)?;
     node.restart_and_wait()?;
+    ensure!(
+        !is_forwarded(OTHER_SERVER, "10.99.0.78")?,
+        "with an alternative name, a server's source is forwarded"
+    );
 
     node.apply(&format!("{}\n[routing]\nverify_source = false\n", Gateway::default().toml()))?;
     for (from, to) in forged {
