@@ -316,7 +316,19 @@ fn find_alice(office: &Office, node: &Pontoon) -> Result {
         let found = node.cli_ok(&["diagnose", &format!("{CLIENT}:4500")])?;
         expect_text(&found, &["node-address", &format!("gateway address {own}"), ALICE])
     })?;
-    client.force_terminate("astray")
+    client.force_terminate("astray")?;
+
+    cluster.client.ip(&format!("route add {INSIDE} via {own}"))?;
+    client.load(&Connection { remote_address: Some(INSIDE.into()), ..Connection::ipv4_client("inside") })?;
+    ensure!(client.initiate_within("inside", Duration::from_secs(1)).is_err(), "{INSIDE} has answered");
+    eventually(TIMEOUT, || {
+        expect_text(
+            &node.cli_ok(&["diagnose", &CLIENT.to_string()])?,
+            &[&format!("gateway address {INSIDE}")],
+        )
+    })?;
+    client.force_terminate("inside")?;
+    cluster.client.ip(&format!("route del {INSIDE}")).map(drop)
 }
 
 /// Runs `user passwd alice` on a terminal, and returns what the terminal has shown.

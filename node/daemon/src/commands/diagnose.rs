@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use node_api::Unanswered;
-use node_api::diagnose::Attempts;
+use node_api::diagnose::{Attempt, Attempts};
 use node_control::{ControlResult, Handle, call};
 use raft::state::Member;
 use raft::transport::LinkError;
@@ -11,6 +11,9 @@ use raft::transport::LinkError;
 use crate::cluster::method;
 use crate::daemon::Daemon;
 use crate::proto::{AttemptsRequest, AttemptsResponse};
+
+/// The most addresses of a site whose attempts are listed under its connection.
+const ADDRESSES_MAX: usize = 4;
 
 impl Handle<call::Attempts> for Daemon {
     async fn handle(&self, call::Attempts { peer }: call::Attempts) -> ControlResult<Attempts> {
@@ -21,15 +24,31 @@ impl Handle<call::Attempts> for Daemon {
         let holder =
             wanted.as_ref().and_then(|text| state.record(state.lease(text.parse().ok()?)?.holder()?));
         let wanted = holder.map(|record| record.peer_id.to_string()).or(wanted);
-        let request = |_: &Member| AttemptsRequest { peer: wanted.clone() };
-        let results = self.fan_out_results(self.all_gateways(), method::ATTEMPTS, request).await;
-        let parts = results.into_iter().map(|(member, result)| attempts_of(member.name, result)).collect();
+        let mut parts = self.attempts_of_gateways(&wanted).await;
+        // An attempt that fails before its identity is known has no connection.
+        let gateway = self.gateway.load().clone();
+        let connection = wanted.as_ref().and_then(|name| gateway.connection(name));
+        for address in connection.iter().flat_map(|it| it.remote_address.targets()).take(ADDRESSES_MAX) {
+            for part in self.attempts_of_gateways(&Some(address.to_string())).await {
+                let is_new = |it: &Attempt| it.peer_id.is_none() && it.connection != wanted;
+                parts.push(Attempts {
+                    attempts: part.attempts.into_iter().filter(is_new).collect(),
+                    ..Attempts::default()
+                });
+            }
+        }
         let denied = self.denied_traffic(wanted.as_deref()).await?;
         Ok(Attempts { denied, ..Attempts::merge(peer, parts) })
     }
 }
 
 impl Daemon {
+    async fn attempts_of_gateways(&self, peer: &Option<String>) -> Vec<Attempts> {
+        let request = |_: &Member| AttemptsRequest { peer: peer.clone() };
+        let results = self.fan_out_results(self.all_gateways(), method::ATTEMPTS, request).await;
+        results.into_iter().map(|(member, result)| attempts_of(member.name, result)).collect()
+    }
+
     /// Registers the handler that returns this node's attempts.
     pub fn serve_attempts(&self) {
         let (observe, name) = (self.observe.clone(), self.config.name.clone());

@@ -353,10 +353,9 @@ impl Daemon {
         }
         if let Some(interfaces) = &self.config.interfaces {
             let (device, dialled) = (interfaces.outside.device.clone(), self.config.dialled_addresses());
-            self.spawn(
-                "misdialled",
-                tasks::misdialled::watch(device, self.service_addresses(), dialled, observe()),
-            );
+            let sides = [&interfaces.outside, &interfaces.inside]
+                .map(|it| it.addresses.iter().map(|it| it.ip).collect());
+            self.spawn("misdialled", tasks::misdialled::watch(device, sides, dialled, observe()));
         }
         self.spawn("resolver", tasks::resolver::run(gateway()));
         self.spawn("configuration", tasks::config_monitor::run(member(), gateway(), observe()));

@@ -1,4 +1,4 @@
-//! Records for `pontoon diagnose` the peers that dial an address of the outside device instead of a service address.
+//! Records for `pontoon diagnose` the peers that dial an address of the outside device, or an inside service address.
 //! They get no IKE response.
 
 use std::collections::BTreeMap;
@@ -17,12 +17,19 @@ const POLLS_PER_READING: usize = 30;
 const REQUESTS_PER_POLL: usize = 256;
 const ADDRESSES_MAX: usize = 16;
 
-/// Watches the addresses of `device` other than `service`. `dialled` are those that peers should use. Never returns.
-pub async fn watch(device: String, service: Vec<IpAddr>, dialled: Vec<IpAddr>, observe: Observe) {
+/// Watches the addresses of `device` other than `service`, and those of `inside`. `dialled` are those that peers should use.
+/// Never returns.
+pub async fn watch(
+    device: String,
+    [service, inside]: [Vec<IpAddr>; 2],
+    dialled: Vec<IpAddr>,
+    observe: Observe,
+) {
     let mut watches: BTreeMap<IpAddr, Option<InitWatch>> = BTreeMap::new();
     loop {
         match addresses(&device, &service).await {
-            Ok(own) => {
+            Ok(mut own) => {
+                own.extend(inside.iter().filter(|it| !service.contains(it)));
                 watches.retain(|address, _| own.contains(address));
                 for address in own {
                     watches.entry(address).or_insert_with(|| open(address));

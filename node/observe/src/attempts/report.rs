@@ -59,7 +59,11 @@ pub fn report_misdialled(observe: &Observe, peer: SocketAddr, own: IpAddr, servi
             accepted: Some(format!("gateway address {}", service.join(" "))),
             ..Diagnosis::new(Cause::NodeAddress)
         };
-        outcome(diagnosis, "the peer dialled a node's own address, not a service address", None)
+        outcome(
+            diagnosis,
+            "the peer dialled an address of this node that is no outside service address",
+            None,
+        )
     });
 }
 

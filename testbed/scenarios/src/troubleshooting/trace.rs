@@ -11,7 +11,7 @@ use crate::prelude::*;
 scenarios! {
     /// each fault between a client and a host is named; the probe leaves nothing behind
     "troubleshooting::trace" => faults,
-    /// traces to and from a site
+    /// traces to and from a site, and its attempts without an identity
     "troubleshooting::trace_site" => site,
     /// a trace works with a shared MAC address, with own addresses, with both kinds of snat, and between two tunnels
     "troubleshooting::trace_modes" => modes,
@@ -160,7 +160,11 @@ fn site(env: &TestEnv) -> Result {
     cluster.fabric.add_rule("iifname out-client meta length > 1000 drop")?;
     tracer.expect(&host, (0, Some("small-packets-only")), &["on the way to the peer"])?;
     cluster.fabric.heal()?;
-    tracer.fails(&format!("{BRANCH} 10.21.0.1"), "child-missing", &["the child lab", "TS_UNACCEPTABLE"])
+    tracer.fails(&format!("{BRANCH} 10.21.0.1"), "child-missing", &["the child lab", "TS_UNACCEPTABLE"])?;
+
+    branch.load(&Connection { name: "old".into(), ikev1: true, ..initiator::branch() })?;
+    ensure!(branch.initiate_within("old", Duration::from_secs(1)).is_err(), "IKEv1 was answered");
+    eventually(TIMEOUT, || expect_text(&cluster.any()?.cli_ok(&["diagnose", BRANCH])?, &["IKEv1"]))
 }
 
 fn modes(env: &TestEnv) -> Result {
