@@ -75,6 +75,8 @@ pub struct CredentialFiles {
     pub files: Vec<(String, Secret)>,
     /// The default identity.
     pub subject: String,
+    /// An earlier file for the same identity, which is not valid now.
+    pub passed_over: Option<String>,
 }
 
 impl CredentialDirs {
@@ -240,29 +242,28 @@ impl CredentialDirs {
     }
 
     /// Finds a certificate that names `id` and has a private key, as strongSwan does for a side without `certs`.
+    /// The first valid one is taken, or else the first.
     pub fn credential_named_by(&self, id: &Identity) -> Result<CredentialFiles, InvalidValue> {
         let mut files = self.files(self.layout.certificates);
         files.extend(self.key_files());
         files.retain(|file| self.certificates(file).is_ok_and(|all| id.is_named_by(&all[0])));
         let now_s = crate::crl_cache::local_time_s();
         let authorities = self.certificates_in(&self.authorities());
-        let is_self_signed = |file: &String| self.certificates(file).is_ok_and(|all| all[0].is_self_issued());
-        // Peers that trust a CA would refuse a self-signed leftover.
-        let expects_ca = files
-            .iter()
-            .find(|file| self.with_key((*file).clone()).is_ok())
-            .is_some_and(|it| !is_self_signed(it));
+        let first_with_key = files.iter().find(|file| self.with_key((*file).clone()).is_ok()).cloned();
         files.sort_by_cached_key(|file| {
             let mut chain = self.chain(self.certificates(file).unwrap_or_default());
             let roots = Vec::from_iter(chain.extract_if(chain.len().min(1).., |it| it.is_self_issued()));
             let sent = Vec::from_iter(without_replaced(&chain, &roots, now_s));
-            expects_ca && is_self_signed(file)
-                || !sent.iter().all(|it| it.is_valid_at(now_s))
+            !sent.iter().all(|it| it.is_valid_at(now_s))
                 || sent.last().is_some_and(|it| {
                     has_only_expired_issuers(it, &[&authorities[..], &roots].concat(), now_s)
                 })
         });
-        let found = files.into_iter().map(|file| self.with_key(file)).reduce(Result::or);
+        let read = |file: String| {
+            let passed_over = first_with_key.clone().filter(|first| *first != file);
+            self.with_key(file).map(|found| CredentialFiles { passed_over, ..found })
+        };
+        let found = files.into_iter().map(read).reduce(Result::or);
         found.unwrap_or_else(|| {
             let text = format!("no certificate contains the identity {id}{}", self.unusable_keys());
             invalid(text, format!("put one in {}, or a PKCS #12 file with its key", self.layout.certificates))
@@ -279,7 +280,13 @@ impl CredentialDirs {
         let decrypted = decrypted.filter(|_| self.named_keys.get(key).is_some_and(Option::is_some));
         let files = decrypted.map(|pem| (key.clone(), pem)).into_iter().collect();
         let subject = format!("@#{}", hex::encode(public.key_id));
-        Ok(CredentialFiles { certificate: String::new(), key: key.clone(), files, subject })
+        Ok(CredentialFiles {
+            certificate: String::new(),
+            key: key.clone(),
+            files,
+            subject,
+            passed_over: None,
+        })
     }
 
     /// Returns the file with the private key of `public`, which was read from `file`.
@@ -313,7 +320,7 @@ impl CredentialDirs {
         }
         let own = Contents { certificates: chain, key: private.filter(|_| *key == certificate) };
         files.push((certificate.clone(), own.to_pem()));
-        Ok(CredentialFiles { certificate, key: key.clone(), files, subject })
+        Ok(CredentialFiles { certificate, key: key.clone(), files, subject, passed_over: None })
     }
 
     /// Appends the intermediate CAs that clients need. Like strongSwan, takes them from the trusted CAs.

@@ -265,6 +265,7 @@ secrets {
     ];
     let beside_leftovers = loaded(&[&files[..], &leftovers].concat());
     assert!(by_identity != text && beside_leftovers.gateway.is_some(), "{:?}", diagnose(&beside_leftovers));
+    assert!(diagnose(&beside_leftovers).concat().contains("x509/gw.pem is used, because x509/a-old.pem"));
 
     let without_key = diagnose(&loaded(&files[..5]));
     let expected = "3:15 file: no private key matches x509/gw.pem".to_owned();

@@ -91,6 +91,11 @@ impl Writer<'_> {
                 let lookup = if files.is_empty() { Lookup::Identity } else { Lookup::CertificateFile };
                 match self.credential(wanted, lookup) {
                     Ok(found) => {
+                        if let Some(file) = &found.passed_over {
+                            let text =
+                                format!("{} is used, because {file} is not valid now", found.certificate);
+                            self.notes.advice(at, text).help("remove the file that peers do not expect");
+                        }
                         self.out.text("cert", &found.certificate, at);
                         self.out.text("key", &found.key, at);
                         id = id.or((!self.is_v2()).then_some((found.subject, at)));
