@@ -3,7 +3,7 @@
 
 use std::cell::Cell;
 use std::cmp::Reverse;
-use std::io::IsTerminal as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -27,8 +27,6 @@ use super::{Context, config_files};
 /// The default timeout of `diff`, `apply` and `rollback`: long enough for the daemon to name the nodes that do not
 /// confirm the largest configuration.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
-
-const OLDER_CERTIFICATE: &str = "older-certificate";
 
 /// Changes that `apply` and `rollback` list in their text output.
 const CHANGES_LISTED_MAX: usize = 100;
@@ -60,7 +58,7 @@ pub enum ConfigCommand {
         #[arg(long, value_name = "REV")]
         if_revision: Option<u64>,
         /// Proceed despite the named risk: older-certificate installs the file's certificate although it has been renewed
-        #[arg(long, value_name = "NAME", value_parser = [OLDER_CERTIFICATE], hide_possible_values = true)]
+        #[arg(long, value_name = "NAME", value_parser = [call::OLDER_CERTIFICATE], hide_possible_values = true)]
         accept_risk: Vec<String>,
     },
     /// Edit the current configuration with $VISUAL or $EDITOR; exit with 6 if it changes meanwhile
@@ -78,7 +76,7 @@ pub enum ConfigCommand {
         /// The revision number, as listed by `config history`
         revision: u64,
         /// Proceed despite the named risk: older-certificate installs the revision's certificate although it has been renewed
-        #[arg(long, value_name = "NAME", value_parser = [OLDER_CERTIFICATE], hide_possible_values = true)]
+        #[arg(long, value_name = "NAME", value_parser = [call::OLDER_CERTIFICATE], hide_possible_values = true)]
         accept_risk: Vec<String>,
     },
     /// Translate a swanctl.conf or an ipsec.conf to a gateway.toml; needs no daemon
@@ -221,12 +219,18 @@ fn call_any_release<R: Request>(
 
 pub fn print_applied(applied: &ConfigApplied, context: &Context) -> Result<Exit, UserError> {
     // The rows have no place for them, and a script may discard the text.
-    let is_shown = context.out.format == Format::Json
-        || context.out.format != Format::Tsv && std::io::stdout().is_terminal();
+    let is_shown =
+        context.out.format == Format::Json || context.out.format != Format::Tsv && is_stdout_stderr();
     if !is_shown && !applied.notices.is_empty() {
         context.out.warn(&notes(&applied.notices));
     }
     context.finish(applied, applied_text, |applied| change_rows(&applied.changes))
+}
+
+/// Returns whether both streams lead to one terminal, pipe or file.
+fn is_stdout_stderr() -> bool {
+    let identity = |path| std::fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+    identity("/dev/stdout").is_some_and(|it| Some(it) == identity("/dev/stderr"))
 }
 
 /// Gives a revision conflict the exit code of `--base`. The daemon reports that of `--if-revision`.

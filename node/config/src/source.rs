@@ -178,22 +178,21 @@ impl GatewaySource {
 
     /// Returns the text with every inline secret replaced by its fingerprint, and without the comments, which may hold earlier ones.
     pub fn redacted(&self, key: &Secret) -> String {
-        let secrets = inline_secrets(&Table::parse(&self.toml).0).into_iter().map(|span| (span, true));
-        let mut hidden: Vec<_> = secrets.chain(comments(&self.toml).map(|span| (span, false))).collect();
+        let model = Table::parse(&self.toml).0;
+        let hide = |span: Range<usize>, quote: &str| {
+            let secret = self.toml.get(span.clone()).unwrap_or_default();
+            (span, format!("{quote}<secret {}>{quote}", fingerprint(key, secret.as_bytes())))
+        };
+        let mut hidden = Vec::from_iter(inline_secrets(&model).into_iter().map(|span| hide(span, "\"")));
+        hidden.extend(url_queries(&self.toml).map(|span| hide(span, "")));
+        hidden.extend(comments(&self.toml).map(|span| (span, "# <comment>".to_owned())));
         hidden.sort_by_key(|(span, _)| span.start);
         let mut text = String::new();
         let mut end = 0;
-        for (span, is_secret) in hidden {
-            let Some((before, secret)) = self.toml.get(end..span.start).zip(self.toml.get(span.clone()))
-            else {
-                continue;
-            };
+        for (span, shown) in hidden {
+            let Some(before) = self.toml.get(end..span.start) else { continue };
             text.push_str(before);
-            if is_secret {
-                text.push_str(&format!("\"<secret {}>\"", fingerprint(key, secret.as_bytes())));
-            } else {
-                text.push_str("# <comment>");
-            }
+            text.push_str(&shown);
             end = span.end;
         }
         text.push_str(self.toml.get(end..).unwrap_or_default());
@@ -241,6 +240,18 @@ pub(super) fn fingerprint(key: &Secret, bytes: &[u8]) -> String {
 fn comments(text: &str) -> impl Iterator<Item = Range<usize>> {
     let tokens = toml_parser::Source::new(text).lex();
     tokens.filter(|it| it.kind() == TokenKind::Comment).map(|it| it.span().start()..it.span().end())
+}
+
+/// Returns the locations of the queries of HTTP URLs in TOML text. They can hold a token.
+fn url_queries(text: &str) -> impl Iterator<Item = Range<usize>> {
+    let strings = toml_parser::Source::new(text).lex().filter(|it| it.kind() != TokenKind::Comment);
+    strings.filter_map(|token| {
+        let span = token.span().start()..token.span().end();
+        let url = text.get(span.clone())?.trim_end_matches(['"', '\'']);
+        let (scheme, _) = url.split_once("://")?;
+        let start = url.find('?').filter(|_| scheme.to_ascii_lowercase().contains("http"))? + 1;
+        Some(span.start + start..span.start + url.len())
+    })
 }
 
 /// Reads a configuration file as UTF-8. Its comments may be in another encoding.
@@ -499,6 +510,15 @@ psk = { file = "y.psk" }
         assert_eq!(why(&path), "line 2 is not UTF-8");
         fs::write(&path, vec![b'#'; TEXT_LEN_MAX + 1]).unwrap();
         assert!(why(&path).contains("exceeds"));
+    }
+
+    #[test]
+    fn redacted_text_hides_the_query_of_a_url() {
+        let toml = "[authorities.a]\ncrl = ['https://ca/a.crl?sig=TOKEN', \"ldap://ca/cn=a?certificateRevocationList\"]";
+        let source = GatewaySource { toml: toml.to_owned(), ..GatewaySource::default() };
+        let shown = source.redacted(&Secret::from_slice(b"key"));
+        assert!(shown.contains("'https://ca/a.crl?<secret ") && !shown.contains("TOKEN"), "{shown}");
+        assert!(shown.ends_with(">', \"ldap://ca/cn=a?certificateRevocationList\"]"), "{shown}");
     }
 
     #[test]

@@ -21,6 +21,9 @@ use crate::wire::{self, HexSecret, WireSource};
 /// The value of `--accept-risk` that lets a fixed address be taken from the peer that has leased it.
 pub const CLOSE_TUNNEL: &str = "close-tunnel";
 
+/// The value of `--accept-risk` that installs a certificate although it has been renewed.
+pub const OLDER_CERTIFICATE: &str = "older-certificate";
+
 /// The time for which a new member may receive a large state over a slow link.
 const JOIN_MS: u64 = 24 * 3_600_000;
 
@@ -130,7 +133,8 @@ calls! {
             exact: bool,
             #[serde(default, skip_serializing_if = "std::ops::Not::not")]
             is_file: bool,
-        } -> api::ConfigApplied, Admin, audit(comment);
+        } -> api::ConfigApplied, Admin,
+            audit(comment, accept_risk = (*exact && (*is_file || if_revision.is_none())).then_some(OLDER_CERTIFICATE));
         /// Returns the current revision with its secrets, and records that they have left the daemon.
         ConfigExport -> wire::ExportContent, Admin, audit_offline();
         ConfigHistory -> api::ConfigHistory, Viewer;
@@ -139,7 +143,7 @@ calls! {
             revision: u64,
             #[serde(default, skip_serializing_if = "std::ops::Not::not")]
             exact: bool,
-        } -> api::ConfigApplied, Admin, audit(revision);
+        } -> api::ConfigApplied, Admin, audit(revision, accept_risk = exact.then_some(OLDER_CERTIFICATE));
         /// Derives a client profile, and issues its certificate if it needs one. `ca` is in PEM. Without `user`, the
         /// profile is for all users with passwords.
         Profile {

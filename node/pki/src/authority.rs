@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crypto::Secret;
 use crypto::certificate::{Certificate, Credential, CredentialError, IssuerId, RevocationList};
@@ -78,7 +78,9 @@ impl Authority {
         if let Some(first) = chain.first().cloned() {
             let is_copy =
                 |it: &mut Certificate| IssuerId::of(it) == IssuerId::of(&first) && it.issuer == first.issuer;
-            let longest = chain.extract_if(.., is_copy).min_by_key(|it| std::cmp::Reverse(it.valid.1));
+            let now_s = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |it| it.as_secs().cast_signed());
+            let rank = |it: &Certificate| (!it.is_valid_at(now_s), std::cmp::Reverse(it.valid.1));
+            let longest = chain.extract_if(.., is_copy).min_by_key(rank);
             chain.splice(..0, longest);
         }
         let own = chain.first().filter(|own| own.is_ca).ok_or("the key's certificate is not a CA")?;
