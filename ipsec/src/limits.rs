@@ -245,7 +245,7 @@ pub mod short_check {
     pub const WAIT_MS_MAX: u64 = 2_000;
 }
 
-/// A tunnel is reported when it has sent ESP for this long, and before this many liveness checks, without receiving any.
+/// A tunnel is reported when it has carried ESP in one direction only for this long, and at this many samples.
 pub mod one_way {
     pub const DURATION_MS: u64 = 5_000;
     pub const SAMPLES: u32 = 3;

@@ -86,7 +86,10 @@ impl Endpoint {
         let due_at = timers.last_activity.after(dpd_ms);
         if dpd_ms == 0 || due_at > ctx.now {
             delay.turn = Turn::NotDelayed;
-            return None;
+            // A tunnel that only receives has no exchanges at which it would be sampled.
+            last_packet.filter(|at| at.after(dpd_ms) > ctx.now)?;
+            let events = vec![self.check_one_way(record, ctx)?];
+            return Some(Action::Send { datagrams: Vec::new(), events });
         }
         if delay.not_before > ctx.now {
             return None;

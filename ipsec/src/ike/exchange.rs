@@ -308,7 +308,7 @@ impl Endpoint {
                 .unwrap_or_else(|| self.conclude_informational(record, &outstanding.purpose)),
             Purpose::DeleteIke => self.conclude_informational(record, &outstanding.purpose),
             Purpose::Liveness => Conclusion {
-                events: Vec::from_iter(self.check_inbound_esp(record, ctx)),
+                events: Vec::from_iter(self.check_one_way(record, ctx)),
                 ..Conclusion::default()
             },
             Purpose::AddressUpdate => self.relocation.conclude_update(record).unwrap_or_default(),

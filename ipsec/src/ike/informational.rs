@@ -34,7 +34,7 @@ impl Endpoint {
         }
         outcome.steps.extend(reauth::schedule(record, 0, payloads, ctx));
         // While the peer's own liveness checks arrive, we send none.
-        outcome.events.extend(self.check_inbound_esp(record, ctx));
+        outcome.events.extend(self.check_one_way(record, ctx));
         let mut ours = Vec::new();
         for delete in payloads.deletes() {
             if let Delete::Esp(spis) = delete {

@@ -102,6 +102,23 @@ fn answered_check_ends_nothing_while_the_log_is_unavailable() {
 }
 
 #[test]
+fn tunnel_that_only_receives_is_reported_once() {
+    for (rounds, sends, expected) in [("rrrrrrr", false, 1), ("rrrrrrr", true, 0), ("r..r..r", false, 0)] {
+        let (mut lab, mut client) = connected();
+        let child = lab.only().children[0].spi_in;
+        for round in rounds.chars().flat_map(|it| [it; 4]) {
+            if round == 'r' {
+                lab.last_inbound.insert(child, Millis(lab.now));
+                lab.last_outbound.extend(sends.then_some((child, Millis(lab.now - 1))));
+            }
+            lab.pass(&mut client, DPD_MS / 4);
+        }
+        let is_report = |it: &&Event| matches!(it, Event::Abandoned { diagnosis, .. } if diagnosis.cause == Cause::NoReply);
+        assert_eq!(lab.events.iter().filter(is_report).count(), expected, "{rounds} {sends}");
+    }
+}
+
+#[test]
 fn tunnel_that_only_sends_is_reported_once() {
     for (rounds, receives, expected) in [("sssssss", false, 1), ("sssssss", true, 0), ("ss.ss.s", false, 0)] {
         let (mut lab, mut client) = connected();

@@ -107,6 +107,8 @@ causes! {
     /// Source NAT refuses connections of an established tunnel.
     SnatPorts "snat-ports"
     SnatLimit "snat-limit"
+    /// Only inbound ESP flows on an established tunnel.
+    NoReply "no-reply"
 }
 
 /// A cause with its description.

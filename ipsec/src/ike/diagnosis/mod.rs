@@ -8,7 +8,7 @@
 //! | `authentication` | refusals in IKE_AUTH, for the nearest connection |
 //! | `child` | refused Child SAs and rekeys |
 //! | `abandoned` | attempts that the peer gives up |
-//! | `one_way` | established tunnels without inbound ESP |
+//! | `one_way` | established tunnels with ESP in one direction only |
 
 pub(super) mod abandoned;
 pub(super) mod authentication;

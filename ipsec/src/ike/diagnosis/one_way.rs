@@ -1,7 +1,7 @@
-//! Notices a tunnel whose peer takes part in liveness checks, but sends no ESP although we do.
+//! Notices a tunnel with a live peer on which ESP flows in one direction only.
 //!
-//! The traffic is sampled only at INFORMATIONAL exchanges. A few unanswered packets are normal, so a report needs new
-//! outbound packets at each of several samples in a row.
+//! The traffic is sampled at INFORMATIONAL exchanges, and when inbound ESP makes a liveness check unnecessary. A few unanswered
+//! packets are normal, so a report needs new packets at each of several samples in a row.
 
 use super::{Cause, Failure};
 use crate::ike::{Context, Endpoint, Event};
@@ -9,10 +9,11 @@ use crate::limits::one_way::{DURATION_MS, SAMPLES};
 use crate::record::IkeRecord;
 use crate::types::Millis;
 
-/// A period in which one IKE SA has sent ESP and received none.
+/// A period in which one IKE SA has carried ESP in one direction only.
 #[derive(Clone, Copy)]
 pub struct OneWay {
-    /// The latest outbound packets at its first and its last sample.
+    is_outbound: bool,
+    /// The latest packets at its first and its last sample.
     first: Millis,
     last: Millis,
     samples: u32,
@@ -20,32 +21,43 @@ pub struct OneWay {
 }
 
 impl Endpoint {
-    /// Samples the traffic of `record`, whose peer is alive. Returns the failure once for each period without inbound ESP.
-    pub(in crate::ike) fn check_inbound_esp(
-        &mut self,
-        record: &IkeRecord,
-        ctx: &Context<'_>,
-    ) -> Option<Event> {
+    /// Samples the traffic of `record`, whose peer is alive. Returns the failure once for each such period.
+    pub(in crate::ike) fn check_one_way(&mut self, record: &IkeRecord, ctx: &Context<'_>) -> Option<Event> {
         let state = &mut self.sas.get_mut(&record.spi)?.one_way;
         let children = || record.children.iter().map(|child| child.spi_in);
         let inbound = children().filter_map(|child| ctx.view.last_inbound(child)).max();
         let outbound = children().filter_map(|child| ctx.view.last_outbound(child)).max();
         let dpd_ms = ctx.gateway.connection(&record.connection)?.dpd_ms;
-        let has_paused = outbound.is_none_or(|at| ctx.now.since(at) > dpd_ms.max(DURATION_MS));
-        state.take_if(|period| inbound >= Some(period.first) || has_paused && !period.is_reported);
-        let sent = outbound.filter(|_| outbound > inbound && !has_paused)?;
-        let period = state.get_or_insert(OneWay { first: sent, last: sent, samples: 1, is_reported: false });
+        let (is_outbound, latest, reverse) =
+            (outbound > inbound, inbound.max(outbound), inbound.min(outbound));
+        let has_paused = latest.is_none_or(|at| ctx.now.since(at) > dpd_ms.max(DURATION_MS));
+        state.take_if(|period| {
+            period.is_outbound != is_outbound
+                || reverse >= Some(period.first)
+                || has_paused && !period.is_reported
+        });
+        let sent = latest.filter(|_| latest > reverse && !has_paused)?;
+        let period = state.get_or_insert(OneWay {
+            is_outbound,
+            first: sent,
+            last: sent,
+            samples: 1,
+            is_reported: false,
+        });
         period.samples = period.samples.saturating_add((sent > period.last).into());
         period.last = sent;
         if period.is_reported || period.samples < SAMPLES || sent.since(period.first) < DURATION_MS {
             return None;
         }
         period.is_reported = true;
-        let text = if record.path.encapsulates() {
-            "the peer is alive, but no ESP in UDP arrives although the gateway sends"
+        let reason = if !is_outbound {
+            Cause::NoReply.because("ESP arrives from the peer, but no packet returns to it")
+        } else if record.path.encapsulates() {
+            Cause::NoEsp.because("the peer is alive, but no ESP in UDP arrives although the gateway sends")
         } else {
-            "the peer is alive, but no ESP (IP protocol 50) arrives although the gateway sends"
+            Cause::NoEsp
+                .because("the peer is alive, but no ESP (IP protocol 50) arrives although the gateway sends")
         };
-        Some(Failure::from(Cause::NoEsp.because(text)).of_sa(record).abandoned(record.path.peer))
+        Some(Failure::from(reason).of_sa(record).abandoned(record.path.peer))
     }
 }

@@ -147,6 +147,9 @@ pub fn of(cause: Cause, outcome: &Outcome) -> String {
             "if a firewall or a provider drops IP protocol 50, set {table}.encap = true; otherwise check that the \
              hosts behind the peer respond, and that the peer routes their replies into the tunnel without NAT"
         ),
+        Cause::NoReply => format!(
+            "run `pontoon trace {user} HOST[:PORT]` for a host that the peer must reach; often that host has no route back"
+        ),
         Cause::SnatPorts => "list more addresses in the pool's snat, or make the pool smaller".into(),
         Cause::SnatLimit => {
             "find the program that opens them; otherwise raise the pool's snat_connections or nf_conntrack_max".into()
