@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   a segment or member changes, a probe returns or fails ─> members and owners
-//!   an IKE SA or its configured routes change ─────────────> its prefixes
+//!   an IKE SA or its configured routes change ─────────────> its prefixes and its outer address
 //!   a device changes, or an update fails ──────────────────> the table is built again
 //!   each probe round, while the lease is valid ────────────> the mesh thread extends forwarding
 //! ```
@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::{Duration, Instant};
 
+use ipsec::record::Path;
 use ipsec::types::{Segment, Spi};
 use node_config::active::CurrentGateway;
 use node_datapath::DatapathHandle;
@@ -24,6 +25,7 @@ use node_observe::{HealthCode, Observe};
 use node_steering::Mode;
 use node_steering::forward::{
     Forwarder, Ingress, Keepalive, Mac, Neighbours, PROBE_INTERVAL, Peers, PerSide, Port, PortWatch, Probe,
+    Tunnel,
 };
 use raft::state::{Draining, NodeId, State, Touched};
 use raft::{Applied, Cluster};
@@ -339,7 +341,7 @@ impl Forwarding {
 
     /// Compares all SAs with the table. Needed only for a new table, after a snapshot, or if notifications were lost.
     fn sync_all_sas(&mut self) -> io::Result<()> {
-        if self.forwarder.ports()[Ingress::Inside].is_none() {
+        if !self.forwarder.is_installed() {
             return Ok(());
         }
         let (state, mut spis) = (self.cluster.state(), self.forwarder.sas());
@@ -349,8 +351,12 @@ impl Forwarding {
 
     fn sync_sas(&mut self, state: &State, spis: BTreeSet<Spi>) -> io::Result<()> {
         for batch in Vec::from_iter(spis).chunks(BATCH_MAX) {
-            self.forwarder
-                .set_remote_selectors(batch.iter().map(|&spi| (spi, self.routes.destinations(state, spi))))?;
+            let tunnel = |&spi: &Spi| {
+                let path = state.record(spi).map(|record| record.path).filter(Path::encapsulates);
+                let sender = path.map(|it| it.peer.ip());
+                Tunnel { spi, sender, destinations: self.routes.destinations(state, spi) }
+            };
+            self.forwarder.set_tunnels(batch.iter().map(tunnel).collect())?;
         }
         Ok(())
     }

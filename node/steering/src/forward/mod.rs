@@ -18,6 +18,7 @@
 //! | `ports` | the devices that take part |
 //! | `rules` | the nftables table |
 //! | `prefixes` | the segment of each inner prefix |
+//! | `senders` | the addresses from which ESP in UDP is forwarded |
 //! | `peers` | the probes that prove a node's MAC address |
 //! | `keepalive` | the extension of forwarding from another thread |
 
@@ -26,9 +27,11 @@ mod peers;
 mod ports;
 mod prefixes;
 mod rules;
+mod senders;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +43,7 @@ use node_io::packet::{Frames, PacketSocket, TEST_ETHERTYPE};
 pub use peers::{PROBE_INTERVAL, Peers, Probe};
 pub use ports::{Ingress, PerSide, Port, PortWatch};
 use prefixes::Prefixes;
+use senders::Senders;
 
 pub use super::neighbour::Mac;
 
@@ -55,6 +59,15 @@ pub struct Neighbours {
     pub owners: PerSide<BTreeMap<Segment, Mac>>,
 }
 
+/// What the table needs of an IKE SA. One without either value is removed.
+#[derive(Clone, Debug)]
+pub struct Tunnel {
+    pub spi: Spi,
+    /// The peer's outer address, if it may send ESP in UDP.
+    pub sender: Option<IpAddr>,
+    pub destinations: Vec<Destination>,
+}
+
 /// The nftables table and a copy of its contents. After an error the contents are unknown, and `install` must be called
 /// again. The kernel removes the table when this value is dropped or the process ends.
 #[derive(Debug)]
@@ -66,6 +79,7 @@ pub struct Forwarder {
     ports: PerSide<Option<Port>>,
     neighbours: Neighbours,
     prefixes: Prefixes,
+    senders: Senders,
     /// The kernel's description of the chains and rules when they were last written.
     description: Vec<Vec<u8>>,
     counted: PerSide<Count>,
@@ -82,6 +96,7 @@ impl Forwarder {
             ports: PerSide::default(),
             neighbours: Neighbours::default(),
             prefixes: Prefixes::default(),
+            senders: Senders::default(),
             description: Vec::new(),
             counted: PerSide::default(),
         })
@@ -115,7 +130,7 @@ impl Forwarder {
     }
 
     fn forget(&mut self) {
-        (self.ports, self.neighbours, self.prefixes, self.counted) = Default::default();
+        (self.ports, self.neighbours, self.prefixes, self.senders, self.counted) = Default::default();
     }
 
     /// Returns false if the kernel has changed the table, as it does when a device is deleted.
@@ -158,17 +173,16 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Replaces the remote selectors of these IKE SAs, and writes only the prefixes that change. An empty list removes
-    /// the SA.
-    pub fn set_remote_selectors(
-        &mut self,
-        sas: impl Iterator<Item = (Spi, Vec<impl Into<Destination>>)>,
-    ) -> io::Result<()> {
-        if self.ports[Ingress::Inside].is_none() {
-            return Ok(());
+    /// Replaces these IKE SAs, and writes only the prefixes and addresses that change.
+    pub fn set_tunnels(&mut self, tunnels: Vec<Tunnel>) -> io::Result<()> {
+        let (mut changes, lengths_before) = (Vec::new(), self.prefixes.network_lengths());
+        if self.ports[Ingress::Outside].is_some() {
+            changes = rules::sender_changes(&self.senders.set(tunnels.iter().map(|it| (it.spi, it.sender))));
         }
-        let lengths_before = self.prefixes.network_lengths();
-        let mut changes = rules::prefix_changes(&self.prefixes.set(sas));
+        if self.ports[Ingress::Inside].is_some() {
+            let destinations = tunnels.into_iter().map(|it| (it.spi, it.destinations));
+            changes.extend(rules::prefix_changes(&self.prefixes.set(destinations)));
+        }
         let lengths = self.prefixes.network_lengths();
         if lengths == lengths_before {
             return self.table.commit(&changes);
@@ -179,9 +193,9 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Returns the IKE SAs that have prefixes in the table.
+    /// Returns the IKE SAs that are in the table.
     pub fn sas(&self) -> BTreeSet<Spi> {
-        self.prefixes.sas().collect()
+        self.prefixes.sas().chain(self.senders.sas()).collect()
     }
 
     /// Returns the packets that the kernel has forwarded on a side since the last call.

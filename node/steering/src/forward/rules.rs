@@ -8,10 +8,12 @@
 //!   refresh (on lo)   the daemon's frame ─> restarts the timeout of the element in `lease`
 //! ```
 //!
+//! ESP in UDP must also come from an address in `senders4` or `senders6`.
+//!
 //! Like the relay, the prefix chains try one hash lookup for each prefix length in use, longest first. Unlike an
 //! interval map, this needs no recomputation when nested networks come and go.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
@@ -55,9 +57,11 @@ struct Family {
     hosts: &'static str,
     networks: &'static str,
     prefixes: &'static str,
+    senders: &'static str,
     key: Key,
     ethertype: libc::c_int,
     protocol: Expression,
+    source: Expression,
     destination: Expression,
     highest: IpAddr,
 }
@@ -66,9 +70,11 @@ const IPV4: Family = Family {
     hosts: "hosts4",
     networks: "networks4",
     prefixes: "prefixes4",
+    senders: "senders4",
     key: Key::Ipv4,
     ethertype: libc::ETH_P_IP,
     protocol: Expression::Network { at: 9, len: 1 },
+    source: Expression::Network { at: 12, len: 4 },
     destination: Expression::Network { at: 16, len: 4 },
     highest: IpAddr::V4(Ipv4Addr::BROADCAST),
 };
@@ -77,10 +83,12 @@ const IPV6: Family = Family {
     hosts: "hosts6",
     networks: "networks6",
     prefixes: "prefixes6",
+    senders: "senders6",
     key: Key::Ipv6,
     ethertype: libc::ETH_P_IPV6,
     // The next header. A fragment has another one, like every packet with extension headers.
     protocol: Expression::Network { at: 6, len: 1 },
+    source: Expression::Network { at: 8, len: 16 },
     destination: Expression::Network { at: 24, len: 16 },
     highest: IpAddr::V6(Ipv6Addr::from_bits(u128::MAX)),
 };
@@ -111,6 +119,12 @@ pub(super) fn table(ports: &PerSide<Option<Port>>, tun: &str, expiry: Duration) 
         Change::Chain { name: REFRESH, hook: Hook::Ingress("lo".into()) },
         Change::Rule { chain: REFRESH, expressions: refresh.concat() },
     ];
+    content.extend([IPV4, IPV6].map(|it| Change::Set {
+        name: it.senders,
+        key: it.key,
+        value: None,
+        kind: SetKind::Plain,
+    }));
     for (side, port) in ports.iter() {
         content.extend(admission(side, port));
         content.extend(match side {
@@ -175,6 +189,7 @@ fn esp(port: &Port, address: IpAddr) -> [Change; 2] {
         Transport { at: UDP_HEADER_LEN, len: 4 },
         IsNot(vec![0; 4]),
     ];
+    let is_sender = [family.source.clone(), In(family.senders)];
     let forward = |spi_at| {
         let segment = Bits { keep: segment_key(Segment(0xff)).into(), flip: vec![0; 4] };
         let address = [Transport { at: spi_at, len: 4 }, segment, Map(owners(side)), SET_DESTINATION_MAC];
@@ -183,7 +198,7 @@ fn esp(port: &Port, address: IpAddr) -> [Change; 2] {
     [
         rule(
             side.name(),
-            &[&addressed, &carries(libc::IPPROTO_UDP), &encapsulated, &forward(UDP_HEADER_LEN)],
+            &[&addressed, &carries(libc::IPPROTO_UDP), &encapsulated, &is_sender, &forward(UDP_HEADER_LEN)],
         ),
         rule(side.name(), &[&addressed, &carries(libc::IPPROTO_ESP), &forward(0)]),
     ]
@@ -255,6 +270,19 @@ pub(super) fn prefix_changes(prefixes: &[PrefixChange]) -> Vec<Change> {
         changes.extend([Change::Take { set, elements: removed }, Change::Put { set, elements: added }]);
     }
     changes
+}
+
+/// Returns the changes that add (true) or remove these senders.
+pub(super) fn sender_changes(senders: &BTreeMap<IpAddr, bool>) -> Vec<Change> {
+    let changes = |is_ipv6: bool| {
+        let elements = |is_added: bool| {
+            let chosen = senders.iter().filter(|(ip, added)| (ip.is_ipv6(), **added) == (is_ipv6, is_added));
+            chosen.map(|(ip, _)| Element::key(octets(*ip))).collect()
+        };
+        let set = Family::of(is_ipv6).senders;
+        [Change::Take { set, elements: elements(false) }, Change::Put { set, elements: elements(true) }]
+    };
+    [false, true].into_iter().flat_map(changes).collect()
 }
 
 fn map_of(prefix: Network) -> &'static str {

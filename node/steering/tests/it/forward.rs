@@ -13,7 +13,7 @@ use node_io::offload::Sum;
 use node_io::packet::{FRAME_LEN_MAX, Frames, PacketSocket};
 use node_io::{InnerBatch, Inside};
 use node_steering::Mode;
-use node_steering::forward::{Forwarder, Ingress, Mac, Neighbours, PerSide, Probe};
+use node_steering::forward::{Forwarder, Ingress, Mac, Neighbours, PerSide, Probe, Tunnel};
 use socket2::{Domain, Socket, Type};
 
 use crate::nodes::{CLIENT, NODES, Node, SERVICE, TUN, TestEnv, run};
@@ -142,12 +142,23 @@ impl Fixture {
     fn set_sas(&mut self, sas: &[(u8, &[&str])]) {
         let remote = |texts: &[&str]| texts.iter().map(|text| selector(text).unwrap()).collect::<Vec<_>>();
         let sas = sas.iter().map(|(segment, texts)| (Spi(u64::from(*segment) << 56 | 1), remote(texts)));
-        self.forwarders[0].set_remote_selectors(sas).unwrap();
+        self.forwarders[0].set_tunnels(sas.map(tunnel).collect()).unwrap();
+    }
+
+    fn set_sender(&mut self, spi: u64, address: Option<&str>) {
+        let sender = address.map(|it| it.parse().unwrap());
+        self.forwarders[0]
+            .set_tunnels(vec![Tunnel { spi: Spi(spi), sender, destinations: Vec::new() }])
+            .unwrap();
     }
 
     fn nft(&self, command: &str) -> String {
         run(&format!("ip netns exec {} nft {command}", self.env.nodes[0].name()))
     }
+}
+
+fn tunnel((spi, remote): (Spi, Vec<Selector>)) -> Tunnel {
+    Tunnel { spi, sender: None, destinations: remote.into_iter().map(Into::into).collect() }
 }
 
 fn service_sockets() -> Vec<Socket> {
@@ -174,8 +185,31 @@ fn esp(segment: u8) -> Vec<u8> {
 }
 
 #[test]
+fn esp_in_udp_from_no_peer_stays_for_the_hosts_nat() {
+    let Some(mut fixture) = Fixture::build(NO_EXPIRY) else { return };
+    for (service, client) in SERVICE.into_iter().zip(CLIENT) {
+        let steps = [
+            (1, Some("192.0.2.200"), 0),
+            (1, Some(client), 1),
+            (2, Some(client), 1),
+            (1, None, 1),
+            (2, None, 0),
+        ];
+        for (spi, sender, node) in steps {
+            fixture.set_sender(spi, sender);
+            assert_eq!(
+                fixture.arrival(service, UDP, &udp(4_500, &esp(1))),
+                node,
+                "{service} {spi} {sender:?}"
+            );
+        }
+    }
+}
+
+#[test]
 fn esp_follows_its_segment_and_all_else_stays() {
     let Some(mut fixture) = Fixture::build(NO_EXPIRY) else { return };
+    (1..).zip(CLIENT).for_each(|(spi, client)| fixture.set_sender(spi, Some(client)));
     for ip in SERVICE {
         for segment in [0, 1, 2, 254, 255] {
             let owner = usize::from(segment) % NODES;
@@ -336,7 +370,7 @@ fn takeover_of_100_000_tunnels_is_one_transaction() {
         (spi, vec![Selector::addresses(address(number), address(number))])
     };
     let started = thread_time();
-    fixture.forwarders[0].set_remote_selectors((0..100_000).map(sa)).unwrap();
+    fixture.forwarders[0].set_tunnels((0..100_000).map(sa).map(tunnel).collect()).unwrap();
     let loaded = thread_time();
     let last = address(99_998).to_string();
     assert_eq!(fixture.inner_arrival(&last), 99_998 % 256 % NODES);
@@ -348,7 +382,7 @@ fn takeover_of_100_000_tunnels_is_one_transaction() {
     println!("CPU time: {:?} to load, {:?} for the takeover", loaded - started, thread_time() - takeover);
     assert_eq!(generation(&fixture), before + 1);
     assert_eq!(fixture.inner_arrival(&last), 1);
-    fixture.forwarders[0].set_remote_selectors((0..1_000).map(sa)).unwrap();
+    fixture.forwarders[0].set_tunnels((0..1_000).map(sa).map(tunnel).collect()).unwrap();
     assert_eq!(generation(&fixture), before + 1, "unchanged SAs write nothing");
     assert_eq!(fixture.forwarders[0].sas(), (0..100_000).map(|number| sa(number).0).collect::<BTreeSet<_>>());
 }
