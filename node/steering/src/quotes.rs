@@ -185,16 +185,15 @@ fn quotes_byte(at: u32, value: u8) -> Vec<Expression> {
     vec![Transport { at: QUOTE + at, len: 1 }, Is(vec![value])]
 }
 
-/// Returns a condition for each IPv6 extension header that is, or may precede, a routing header.
+/// Returns a condition for each start of an IPv6 header chain that has a routing header, or may have one further on. One other
+/// extension header may stand directly before the payload.
 fn quotes_extension() -> impl Iterator<Item = Vec<Expression>> {
-    let never = [protocol::HOP_BY_HOP, protocol::ROUTING, protocol::DESTINATION];
-    // These two may stand directly before the payload.
-    let only_last = [protocol::FRAGMENT, PROTOCOL_AH];
-    let pairs = only_last.into_iter().flat_map(move |first| {
+    let others = [protocol::HOP_BY_HOP, protocol::DESTINATION, protocol::FRAGMENT, PROTOCOL_AH];
+    let pairs = others.into_iter().flat_map(move |first| {
         let pair = move |second| [quotes_byte(NEXT_HEADER, first), quotes_byte(IPV6_LEN, second)].concat();
-        never.into_iter().chain(only_last).map(pair)
+        others.into_iter().chain([protocol::ROUTING]).map(pair)
     });
-    never.into_iter().map(|next| quotes_byte(NEXT_HEADER, next)).chain(pairs)
+    pairs.chain([quotes_byte(NEXT_HEADER, protocol::ROUTING)])
 }
 
 /// Returns a condition for each form of the node's IKE and ESP packets.

@@ -283,11 +283,14 @@ impl RouteManager {
             let peers = Ranges::of(self.peers.iter().flatten().copied().map(host));
             let with_peers =
                 quotes.clone().with_peers(&peers, Ranges::of(self.plan.peer_sources.iter().copied()));
-            self.source_check.enforce(&self.config, action, &tunnelled, &with_peers);
+            // Without nf_tables, the guard reports the error.
+            let has_dnat = node_io::nftables::ruleset::has_destination_nat().unwrap_or(false);
+            self.source_check.enforce(&self.config, action, &tunnelled, &with_peers, has_dnat);
             let drops =
                 action == ForgedSource::Drop && self.config.outside.device != self.config.inside.device;
-            source_guard =
-                self.source_guard.enforce(&self.config, drops.then(|| Sources::new(&policy, quotes)));
+            source_guard = self
+                .source_guard
+                .enforce(&self.config, drops.then(|| Sources::new(&policy, quotes, has_dnat)));
             let routes = TunnelRoutes(tunnelled.iter().collect());
             self.tunnel_routes.send_if_modified(|known| std::mem::replace(known, routes.clone()) != routes);
         }

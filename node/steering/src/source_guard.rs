@@ -3,7 +3,7 @@
 //! ```text
 //!   forwarded from the outside device, and not into the TUN:
 //!     an ICMP error ───────────────────────────────────────────────> as `quotes` decides
-//!     from a pool or routed network ───────────────────────────────> drop
+//!     from a pool or routed network, unless to a published port ───> drop
 //!     to a source of a default route into a tunnel, unless direct ─> drop
 //! ```
 //!
@@ -18,6 +18,7 @@ use super::Config;
 use super::guard::{FAMILIES, Policy, remove_table};
 use super::quotes::Quotes;
 use super::ranges::Ranges;
+use super::source_check::is_published;
 
 const TABLE: &str = "pontoon_source_guard";
 const FORWARD: &str = "forward";
@@ -33,15 +34,17 @@ pub(super) struct Sources {
     direct: Ranges,
     default_sources: Ranges,
     quotes: Quotes,
+    has_dnat: bool,
 }
 
 impl Sources {
-    pub(super) fn new(policy: &Policy, quotes: Quotes) -> Sources {
+    pub(super) fn new(policy: &Policy, quotes: Quotes, has_dnat: bool) -> Sources {
         Sources {
             protected: policy.protected.clone(),
             direct: policy.direct_output.clone(),
             default_sources: policy.default_sources.clone(),
             quotes,
+            has_dnat,
         }
     }
 }
@@ -91,11 +94,14 @@ fn content(config: &Config, sources: &Sources) -> Vec<Change> {
             content.push(Change::Put { set: name, elements: family.elements(ranges) });
         }
         let drops_unless_direct = [family.source.clone(), NotIn(direct), Drop];
-        let is_protected = [family.source.clone(), In(protected)];
-        content.push(rule(OUTSIDE, &[&family.matches(), &is_protected, &drops_unless_direct]));
         for to in family.within(&family.destination, &sources.default_sources) {
             content.push(rule(OUTSIDE, &[&family.matches(), &to, &drops_unless_direct]));
         }
+        content.extend(
+            sources.has_dnat.then(|| rule(OUTSIDE, &[&family.matches(), &is_published(config), &[Accept]])),
+        );
+        let is_protected = [family.source.clone(), In(protected)];
+        content.push(rule(OUTSIDE, &[&family.matches(), &is_protected, &drops_unless_direct]));
     }
     content
 }

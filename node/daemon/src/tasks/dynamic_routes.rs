@@ -31,6 +31,7 @@ use tokio::sync::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{sleep, timeout};
 
+use super::health::sources;
 use super::peer_routes::member_addresses;
 use super::steering::SteeringContext;
 use crate::runtime::notifications::next_applied;
@@ -102,6 +103,7 @@ async fn route_learned(
     context: &SteeringContext,
 ) -> Result<(), SteeringError> {
     let host = if state.learned().is_empty() { Arc::default() } else { context.gateway.inspect_host().await };
+    sources::follow_cluster_version(routes, state);
     routes.apply(RoutePlan::with_learned(gateway, state.learned(), &host), member_addresses(state)).await
 }
 

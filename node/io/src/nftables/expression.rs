@@ -45,6 +45,8 @@ pub enum Expression {
     ReversePath,
     /// Loads the bits of `ct state`.
     TrackingState,
+    /// Loads the bits of `ct status`. Like every `ct` expression, it turns on connection tracking.
+    TrackingStatus,
     /// Replaces the register with `(register & keep) ^ flip`.
     Bits {
         keep: Vec<u8>,
@@ -109,6 +111,11 @@ impl Expression {
         [Expression::Meta(key as u32), Expression::is_device(name)]
     }
 
+    /// Like `device`, for all other devices.
+    pub fn other_device(key: libc::c_int, name: &str) -> [Expression; 2] {
+        [Expression::Meta(key as u32), Expression::IsNot(padded_name(name))]
+    }
+
     /// Loads zero as a key of the type `Key::Priority`. `nft` has no syntax for the lookup of a constant.
     pub fn zero_key() -> [Expression; 2] {
         [
@@ -119,9 +126,7 @@ impl Expression {
 
     /// Compares the register with a device name.
     pub fn is_device(name: &str) -> Expression {
-        let mut padded = name.as_bytes().to_vec();
-        padded.resize(libc::IFNAMSIZ, 0);
-        Expression::Is(padded)
+        Expression::Is(padded_name(name))
     }
 
     pub(super) fn write(&self, list: &mut Body) {
@@ -213,6 +218,10 @@ impl Expression {
                 body.number(CT_DREG, REGISTER);
                 body.number(CT_KEY, libc::NFT_CT_STATE as u32);
             }),
+            Expression::TrackingStatus => put("ct", &|body| {
+                body.number(CT_DREG, REGISTER);
+                body.number(CT_KEY, libc::NFT_CT_STATUS as u32);
+            }),
             Expression::Bits { keep, flip } => put("bitwise", &|body| {
                 body.number(BITWISE_SREG, REGISTER);
                 body.number(BITWISE_DREG, REGISTER);
@@ -303,6 +312,12 @@ impl Expression {
             Expression::Drop => put("immediate", &|body| verdict(body, libc::NF_DROP, None)),
         }
     }
+}
+
+fn padded_name(device: &str) -> Vec<u8> {
+    let mut padded = device.as_bytes().to_vec();
+    padded.resize(libc::IFNAMSIZ, 0);
+    padded
 }
 
 /// The single 16-byte data register (NFT_REG_1) and the verdict register.

@@ -80,16 +80,19 @@ const LAYOUTS: [Layout; 2] = [
 /// Reads the tables of the calling thread's network namespace. Blocks, and needs CAP_NET_ADMIN.
 pub fn filter_tables() -> io::Result<Vec<FilterTable>> {
     // Requesting a table that is not loaded would load it.
-    let is_loaded = |layout: &&Layout| {
-        match std::fs::read_to_string(format!("/proc/thread-self/net/{}_tables_names", layout.name)) {
-            Ok(names) => names.lines().any(|name| name == TABLE),
-            // Only root may read the list. The module is loaded when the table is first used.
-            Err(_) => {
-                std::fs::metadata(format!("/sys/module/{}table_{TABLE}/initstate", layout.name)).is_ok()
-            }
-        }
-    };
-    LAYOUTS.iter().filter(is_loaded).map(Layout::read).collect()
+    LAYOUTS.iter().filter(|layout| is_loaded(layout, TABLE)).map(Layout::read).collect()
+}
+
+pub(super) fn has_nat_table() -> bool {
+    LAYOUTS.iter().any(|layout| is_loaded(layout, "nat"))
+}
+
+fn is_loaded(layout: &Layout, table: &str) -> bool {
+    match std::fs::read_to_string(format!("/proc/thread-self/net/{}_tables_names", layout.name)) {
+        Ok(names) => names.lines().any(|name| name == table),
+        // Only root may read the list. The module is loaded when the table is first used.
+        Err(_) => std::fs::metadata(format!("/sys/module/{}table_{table}/initstate", layout.name)).is_ok(),
+    }
 }
 
 impl Layout {

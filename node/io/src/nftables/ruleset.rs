@@ -69,6 +69,15 @@ pub fn device_with_subnet(ip: IpAddr) -> Option<String> {
     found.interface_name.split(':').next().map(str::to_owned)
 }
 
+/// Returns the addresses of all devices but one.
+pub fn host_addresses(except: &str) -> io::Result<Vec<IpAddr>> {
+    let entries = nix::ifaddrs::getifaddrs()?.filter(|entry| entry.interface_name != except);
+    let ip = |it: nix::sys::socket::SockaddrStorage| {
+        it.as_sockaddr_in().map(|it| it.ip().into()).or(it.as_sockaddr_in6().map(|it| it.ip().into()))
+    };
+    Ok(entries.filter_map(|entry| ip(entry.address?)).collect())
+}
+
 /// Returns the names of all devices.
 pub fn device_names() -> Vec<String> {
     let Ok(devices) = nix::net::if_::if_nameindex() else { return Vec::new() };
@@ -93,6 +102,17 @@ pub fn filter_tables() -> io::Result<Vec<FilterTable>> {
         }
     }
     Ok(found)
+}
+
+/// Returns whether the host has a chain that can translate the destination of incoming packets. Needs CAP_NET_ADMIN.
+pub fn has_destination_nat() -> io::Result<bool> {
+    let mut all = Table::connect("", libc::NFPROTO_UNSPEC, false)?;
+    let chains = all.query(all.message(libc::NFT_MSG_GETCHAIN, DUMP, |_| {}))?;
+    let translates = |chain: &Vec<u8>| {
+        text(chain, CHAIN_TYPE) == "nat"
+            && number(first(chain, CHAIN_HOOK), HOOK_NUMBER) == Some(libc::NF_INET_PRE_ROUTING)
+    };
+    Ok(chains.iter().any(translates) || super::legacy::has_nat_table())
 }
 
 fn base_chain(chain: &[u8]) -> Option<BaseChain> {

@@ -98,6 +98,38 @@ fn forged_sources(env: &TestEnv) -> Result {
         ensure!(outside.forwards_error(from, own, Some(host))?, "{own} drops an error about {host}");
     }
 
+    // The quoted packet has Destination Options, and behind them its payload or a routing header.
+    for (next, passes) in [(17, true), (43, false)] {
+        let options = [next, 0, 1, 4, 0, 0, 0, 0];
+        let has_passed = outside.forwards_error_with(
+            OTHER_CLIENT6,
+            "fd00:10::78",
+            "fd00:10::78",
+            Some("2001:db8:9::9"),
+            &options,
+        )?;
+        ensure!(has_passed == passes, "an error about options before header {next} passes: {has_passed}");
+    }
+
+    // The node publishes a container's port, and forwards another address to a server.
+    world.gateway.ip_all(&[
+        "link add docker0 type veth peer name container",
+        "address add 172.17.0.1/24 dev docker0",
+        "address add 198.51.100.201/32 dev lo",
+        "address add 198.51.100.202/32 dev lo",
+        "link set docker0 up",
+        "link set container up",
+    ])?;
+    outsider.ip(&format!("route add 198.51.100.200/30 via {NODE} table 50"))?;
+    let rules = "ip daddr 198.51.100.201 dnat to 172.17.0.2; ip daddr 198.51.100.202 dnat to 10.10.0.78;";
+    let table =
+        format!("table ip docker {{ chain ports {{ type nat hook prerouting priority -100; {rules} }}; }}");
+    world.gateway.run("nft", &[&table])?;
+    wait_until!(TIMEOUT, is_forwarded(OTHER_CLIENT, "198.51.100.201")?, "a published port is not reached")?;
+    for to in ["198.51.100.202", "172.17.0.2"] {
+        ensure!(!is_forwarded(OTHER_CLIENT, to)?, "beside DNAT, a client's source is forwarded to {to}");
+    }
+
     node.kill()?;
     world.gateway.load_ruleset(&world.gateway.run("nft", &["list ruleset"])?)?;
     let node_toml = node.data_dir().with_file_name("node.toml");
@@ -178,6 +210,19 @@ impl Outside<'_> {
 
     /// Like `forwards_error`, about a datagram from `source`.
     fn forwards_error_about(&self, from: &str, to: &str, source: &str, quoted: Option<&str>) -> Result<bool> {
+        self.forwards_error_with(from, to, source, quoted, &[])
+    }
+
+    /// Like `forwards_error_about`. An IPv6 datagram has the Destination Options header `options`, unless that is empty.
+    fn forwards_error_with(
+        &self,
+        from: &str,
+        to: &str,
+        source: &str,
+        quoted: Option<&str>,
+        options: &[u8],
+    ) -> Result<bool> {
+        let next = if options.is_empty() { 17 } else { 60 };
         let ip = |text: &str| text.parse::<IpAddr>().context("an address");
         let (from, to) = (SocketAddr::new(ip(from)?, 0), SocketAddr::new(ip(to)?, 0));
         let octets = |ip: IpAddr| match ip {
@@ -188,11 +233,11 @@ impl Outside<'_> {
         let (protocol, start) = if to.is_ipv4() {
             (Protocol::ICMPV4, &[3, 4, 0, 0, 0, 0, 2, 64, 0x45, 0, 5, 0, 0, 0, 0x40, 0, 64, 17, 0, 0][..])
         } else {
-            (Protocol::ICMPV6, &[2, 0, 0, 0, 0, 0, 5, 0, 0x60, 0, 0, 0, 5, 0, 17, 64][..])
+            (Protocol::ICMPV6, &[2, 0, 0, 0, 0, 0, 5, 0, 0x60, 0, 0, 0, 5, 0, next, 64][..])
         };
         let mut error = [start, &octets(ip(source)?)].concat();
         if let Some(quoted) = quoted {
-            error.extend(octets(ip(quoted)?).into_iter().chain([0x11, 0x94, 0, 9, 0, 8, 0, 0]));
+            error.extend([&octets(ip(quoted)?), options, &[0x11, 0x94, 0, 9, 0, 8, 0, 0]].concat());
         }
         self.forwards(move || {
             let socket = Socket::new(Domain::for_address(to), Type::RAW, Some(protocol))?;

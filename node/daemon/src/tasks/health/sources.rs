@@ -7,6 +7,7 @@ use ipsec::policy::Dialect;
 use node_api::output::counted;
 use node_observe::HealthCode;
 use node_steering::{ForgedSource, RouteManager};
+use raft::state::State;
 use tokio::sync::Mutex;
 
 use crate::tasks::steering::SteeringContext;
@@ -22,10 +23,9 @@ pub async fn watch(routes: &Mutex<RouteManager>, context: &SteeringContext) -> I
     let mut seen_at = Instant::now();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let version = context.member.get().and_then(|it| Some(it.state().cluster()?.version));
         let mut routes = routes.lock().await;
-        if version.is_some_and(|version| Dialect::of_cluster_version(version) >= Dialect::V5) {
-            routes.drop_forged_sources();
+        if let Some(cluster) = context.member.get() {
+            follow_cluster_version(&mut routes, &cluster.state());
         }
         let action = routes.forged_source();
         let packets = routes.take_forged_count().unwrap_or_else(|error| {
@@ -44,6 +44,13 @@ pub async fn watch(routes: &Mutex<RouteManager>, context: &SteeringContext) -> I
             total = 0;
         }
         context.observe.check(HealthCode::ForgedSources, total > 0, || describe(total, action));
+    }
+}
+
+/// From cluster version 5 on, packets are also dropped under an older revision.
+pub fn follow_cluster_version(routes: &mut RouteManager, state: &State) {
+    if state.cluster().is_some_and(|it| Dialect::of_cluster_version(it.version) >= Dialect::V5) {
+        routes.drop_forged_sources();
     }
 }
 
