@@ -55,6 +55,7 @@ health_codes! {
     ConfigNotEnforced, "config-not-enforced", Warning, "correct the reported problem on the host, or apply a corrected gateway.toml";
     CertificateExpired, "certificate-expired", Critical, "renew the gateway certificate and run `pontoon config apply`; clients reject it until then";
     SteeringSettings, "steering-settings", Warning, "set the reported sysctl, also in /etc/sysctl.d/, then run `pontoon doctor`";
+    AddressLost, "address-lost", Warning, "restore the address, or put the new one in node.toml and restart; if it is now routed to the node, delete `host-addresses` in data_dir";
     AddressConflict, "address-conflict", Warning, "remove the address from the host with that MAC address; if it is a node, run `pontoon doctor` on it";
     NeighbourProxy, "neighbour-proxy", Warning, "correct the reported problem; until then hosts on the inside link cannot reach clients with an address in their subnet";
     Snat, "snat", Warning, "correct the reported problem; until then translated connections may fail on this node";

@@ -90,6 +90,20 @@ fn repairs(env: &TestEnv, steering: &'static str) -> Result {
         gateway.ip_all(commands)?;
         recovers(what)?;
     }
+    if steering == "external" {
+        ensure!(!node.health()?.contains_key("address-lost"), "a routed address counts as lost");
+        let change = |verb: &str| gateway.ip(&format!("address {verb} {SERVICE}/32 dev eth0"));
+        change("add")?;
+        let file = node.data_dir().join("host-addresses");
+        wait_until!(TIMEOUT, file.exists(), "the host's address is not noticed")?;
+        node.kill()?;
+        change("del")?;
+        gateway.sysctl("net.ipv4.conf.default.forwarding", "1")?;
+        node.restart_and_wait()?;
+        node.wait_health("address-lost", Some(&SERVICE.to_string()), TIMEOUT)?;
+        std::fs::remove_file(file)?;
+        node.wait_health("address-lost", None, TIMEOUT)?;
+    }
     node.still_running()
 }
 

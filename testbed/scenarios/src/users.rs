@@ -318,7 +318,10 @@ fn find_alice(office: &Office, node: &Pontoon) -> Result {
     })?;
     client.force_terminate("astray")?;
 
-    cluster.client.ip(&format!("route add {INSIDE} via {own}"))?;
+    // The rule keeps the request out of the client's tunnels.
+    cluster
+        .client
+        .ip_all(&[&format!("route add {INSIDE} via {own} table 50"), "rule add pref 1 lookup 50"])?;
     client.load(&Connection { remote_address: Some(INSIDE.into()), ..Connection::ipv4_client("inside") })?;
     ensure!(client.initiate_within("inside", Duration::from_secs(1)).is_err(), "{INSIDE} has answered");
     eventually(TIMEOUT, || {
@@ -328,7 +331,7 @@ fn find_alice(office: &Office, node: &Pontoon) -> Result {
         )
     })?;
     client.force_terminate("inside")?;
-    cluster.client.ip(&format!("route del {INSIDE}")).map(drop)
+    cluster.client.ip("rule del pref 1").map(drop)
 }
 
 /// Runs `user passwd alice` on a terminal, and returns what the terminal has shown.

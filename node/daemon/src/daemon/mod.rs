@@ -356,6 +356,17 @@ impl Daemon {
             let sides = [&interfaces.outside, &interfaces.inside]
                 .map(|it| it.addresses.iter().map(|it| it.ip).collect());
             self.spawn("misdialled", tasks::misdialled::watch(device, sides, dialled, observe()));
+            if interfaces.outside.steering == node_config::node_toml::Steering::External {
+                let (tun, data_dir) = (interfaces.tun.clone(), self.config.data_dir.clone());
+                let watch = tasks::health::addresses::watch(
+                    self.service_addresses(),
+                    tun,
+                    data_dir,
+                    member(),
+                    observe(),
+                );
+                self.spawn("addresses", watch);
+            }
         }
         self.spawn("resolver", tasks::resolver::run(gateway()));
         self.spawn("configuration", tasks::config_monitor::run(member(), gateway(), observe()));

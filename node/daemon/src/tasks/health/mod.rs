@@ -1,5 +1,6 @@
 //! The health task: twice a second, updates the metrics and checks the health of this node and the cluster.
 
+pub mod addresses;
 mod certificates;
 pub mod connections;
 mod disk;
