@@ -3,7 +3,7 @@
 //! When a connection's chain changes, the new one follows the old one and all that this had followed. It *supersedes* those that
 //! the administrator's file may still have: all of them if a command has bypassed the file, or else the one that it renews.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crypto::Secret;
 use crypto::certificate::Certificate;
@@ -76,7 +76,7 @@ impl Provenance {
         }
         for after in revisions {
             record.follow(&before, &after, Origin::Unknown);
-            record.keep_only(&after);
+            record.forget_replaced(&before, &after);
             before = after;
         }
         record
@@ -85,6 +85,12 @@ impl Provenance {
     /// Returns `None` if `new` has not followed `old`, as far as the record knows.
     pub fn supersedes(&self, new: &[Certificate], old: &[Certificate]) -> Option<bool> {
         self.entries(new, old).map(|it| it.is_superseded).max()
+    }
+
+    /// Returns whether any chain has superseded `old`.
+    pub fn is_superseded(&self, old: &[Certificate]) -> bool {
+        let chain = fingerprint(old);
+        self.0.iter().any(|it| it.is_superseded && it.chain == chain)
     }
 
     /// Returns whether `new` may have superseded `old` in a revision that an earlier release has dropped.
@@ -143,9 +149,13 @@ impl Provenance {
         }
     }
 
-    fn keep_only(&mut self, chains: &Chains) {
-        let in_force = Vec::from_iter(chains.values().map(|it| fingerprint(it)));
-        self.0.retain(|it| in_force.contains(&it.in_force));
+    /// The entries of a chain that has only left with its connections stay, because those can return.
+    fn forget_replaced(&mut self, before: &Chains, after: &Chains) {
+        let in_force = BTreeSet::from_iter(after.values().map(|it| fingerprint(it)));
+        let replaced =
+            before.iter().filter(|(name, _)| after.contains_key(*name)).map(|(_, it)| fingerprint(it));
+        let replaced = BTreeSet::from_iter(replaced.filter(|it| !in_force.contains(it)));
+        self.0.retain(|it| !replaced.contains(&it.in_force));
     }
 
     fn stored_in(source: &GatewaySource) -> Provenance {
@@ -184,8 +194,10 @@ impl GatewaySource {
         let (before, after) = (history.first().map(GatewaySource::chains).unwrap_or_default(), self.chains());
         record.follow(&before, &after, if installs { Origin::Command } else { Origin::File });
         // A rollback has the record of its own revision.
-        Provenance::stored_in(self).0.into_iter().for_each(|entry| record.add(entry));
-        record.keep_only(&after);
+        let in_force = BTreeSet::from_iter(after.values().map(|it| fingerprint(it)));
+        let own = Provenance::stored_in(self).0.into_iter().filter(|it| in_force.contains(&it.in_force));
+        own.for_each(|entry| record.add(entry));
+        record.forget_replaced(&before, &after);
         record.store_in(self);
     }
 

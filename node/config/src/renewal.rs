@@ -59,11 +59,23 @@ impl GatewaySource {
             renamed
                 .retain(|(chain, ..)| chain == applied || chains.iter().all(|(_, other, _)| other != chain));
             let choices = [of(&|it| connections.contains(it)), of(&|it| sharing.contains(&it)), renamed];
-            let candidates = choices.into_iter().find(|it| !it.is_empty()).unwrap_or_default();
+            let successor;
+            let mut candidates = choices.into_iter().find(|it| !it.is_empty()).unwrap_or_default();
             // One file cannot hold different certificates for its connections.
             let mut rivals = of(&|it| connections.contains(it));
             let has_same_name = !rivals.is_empty();
             let gives_way = |chain: &[Certificate]| gives_way(applied, chain, has_same_name);
+            // The connection is new or returns. A file that also has the successor is not outdated.
+            if !has_same_name
+                && !candidates.iter().any(|(chain, ..)| gives_way(chain))
+                && in_force.iter().all(|(chain, ..)| chain != applied)
+                && record.is_superseded(applied)
+            {
+                let lost = || misfit(chain_file, UserError::usage("no stored revision has that renewal"));
+                let (chain, [file, key]) = stored_successor(history, &record, applied).ok_or_else(lost)?;
+                successor = (chain, file, key, Vec::new());
+                candidates.extend(chains.iter().all(|(_, it, _)| *it != successor.0).then_some(&successor));
+            }
             if !has_same_name {
                 rivals.extend(candidates.iter().filter(|(chain, ..)| gives_way(chain)));
             }
@@ -172,6 +184,21 @@ impl GatewaySource {
         }
         Ok(renewed)
     }
+}
+
+/// Returns the last chain in `history` that has superseded `old`, with its file and that of its key.
+fn stored_successor<'a>(
+    history: &'a [GatewaySource],
+    record: &Provenance,
+    old: &[Certificate],
+) -> Option<(Vec<Certificate>, [&'a Secret; 2])> {
+    history.iter().find_map(|source| {
+        credential_files(&Table::parse(&source.toml).0).into_keys().find_map(|[chain, key]| {
+            let files = [source.files.get(chain)?, source.files.get(key)?];
+            let chain = chain_of(files[0]).filter(|it| record.supersedes(it, old) == Some(true))?;
+            Some((chain, files))
+        })
+    })
 }
 
 /// Returns whether the same CA has issued `new` after `old`, and it lasts at least as long.
@@ -320,6 +347,28 @@ mod tests {
             ["gw.pem"],
             "after it was installed by mistake"
         );
+    }
+
+    #[test]
+    fn connection_that_returns_gets_the_renewal() {
+        let (a, b) = (["a", "gw.pem", "gw.key"], ["b", "gw.pem", "gw.key"]);
+        let (mut old, files) = (stored(&[a, b], "").with_dialect(Dialect::V6), with_all_files("").files);
+        old.note_provenance(&[], None, false);
+        let mut renewed = old.with_certificate(&files["gw.pem"], &files["gw.key"], None).unwrap();
+        renewed.note_provenance(from_ref(&old), None, true);
+        let mut without = GatewaySource { toml: "version = 1".to_owned(), ..renewed.clone() };
+        without.files.retain(|name, _| name.starts_with("pontoon:"));
+        without.note_provenance(from_ref(&renewed), None, false);
+        let mut only_a = GatewaySource { toml: stored(&[a], "").toml, ..renewed.clone() };
+        only_a.note_provenance(from_ref(&renewed), None, false);
+
+        let error = old.clone().keep_renewed(from_ref(&without), None).unwrap_err();
+        assert!(error.to_string().contains("no stored revision"), "{error}");
+        for (history, connections) in [([without, renewed.clone()], &[a, b][..]), ([only_a, renewed], &[b])] {
+            let mut applied = GatewaySource { toml: stored(connections, "").toml, ..old.clone() };
+            assert_eq!(applied.keep_renewed(&history, None).unwrap(), ["gw.pem"]);
+            assert_eq!(applied.files["gw.pem"], files["gw.pem"]);
+        }
     }
 
     #[test]

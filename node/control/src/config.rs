@@ -212,9 +212,16 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
         // Only the undo of the last change asks for the certificate that it has replaced.
         let checked = self.config_source(None)?.about.revision;
         let is_undo = checked <= revision.saturating_add(1);
-        let (source, kept) =
-            if is_undo || exact { (source, Vec::new()) } else { keep_renewed(self, source).await? };
-        let mut notices = Vec::from_iter(kept.iter().map(kept_notice));
+        let (source, mut notices) = if exact {
+            (source, Vec::new())
+        } else if is_undo {
+            let older = keep_renewed(self, source.clone()).await.map(|(_, older)| older).unwrap_or_default();
+            let notice = |file| format!("this brings back {file}, which revision {checked} had renewed");
+            (source, Vec::from_iter(older.iter().map(notice)))
+        } else {
+            let (source, kept) = keep_renewed(self, source).await?;
+            (source, Vec::from_iter(kept.iter().map(kept_notice)))
+        };
         let change = Change::new(self, source.clone(), CrlRemoval::Refused).await?;
         let source = with_provenance(self, source, false).await?;
         let sets_key = |it: &api::ConfigChange| {
