@@ -39,6 +39,7 @@ mod intervals;
 pub mod nat;
 mod neighbour;
 mod proxy;
+mod published;
 mod quotes;
 mod ranges;
 pub mod reassembly;

@@ -17,6 +17,8 @@ pub struct RoutePlan {
     /// The pools and the routed destinations of children, each with the local selectors of the children that carry it.
     networks: BTreeMap<Network, Vec<Selector>>,
     pub(super) pools: Ranges,
+    /// The local selectors, other than those of all addresses.
+    pub(super) served: Ranges,
     /// Whether the node's outer traffic may bypass the routes. Version 1 refuses configurations that need it.
     pub(super) bypasses: bool,
     /// The routed networks that may contain the outer address of a peer.
@@ -53,6 +55,9 @@ impl RoutePlan {
             let routes_peers = connection.routes_unknown_peers(gateway.dialect);
             for child in &connection.children {
                 let local = child.local_selectors(&gateway.addresses);
+                for selector in local.iter().filter(|it| !it.start.is_unspecified()) {
+                    plan.served.insert(selector.start, selector.end);
+                }
                 let destinations = connection.destinations(child, gateway.dialect);
                 for network in destinations.iter().filter_map(|it| cover(it.start, it.end)).flatten() {
                     plan.add(network, &local);

@@ -23,6 +23,7 @@ use tokio::task::JoinHandle;
 
 use super::bypass::Bypass;
 use super::guard::{Guard, Policy};
+use super::published::PublishedPorts;
 use super::quotes::Quotes;
 use super::ranges::{Ranges, host};
 use super::route_plan::RoutePlan;
@@ -283,14 +284,13 @@ impl RouteManager {
             let peers = Ranges::of(self.peers.iter().flatten().copied().map(host));
             let with_peers =
                 quotes.clone().with_peers(&peers, Ranges::of(self.plan.peer_sources.iter().copied()));
-            // Without nf_tables, the guard reports the error.
-            let has_dnat = node_io::nftables::ruleset::has_destination_nat().unwrap_or(false);
-            self.source_check.enforce(&self.config, action, &tunnelled, &with_peers, has_dnat);
+            let published = PublishedPorts::of_host(&self.plan.served);
+            self.source_check.enforce(&self.config, action, &tunnelled, &with_peers, published.as_ref());
             let drops =
                 action == ForgedSource::Drop && self.config.outside.device != self.config.inside.device;
             source_guard = self
                 .source_guard
-                .enforce(&self.config, drops.then(|| Sources::new(&policy, quotes, has_dnat)));
+                .enforce(&self.config, drops.then(|| Sources::new(&policy, quotes, published)));
             let routes = TunnelRoutes(tunnelled.iter().collect());
             self.tunnel_routes.send_if_modified(|known| std::mem::replace(known, routes.clone()) != routes);
         }

@@ -33,7 +33,7 @@ pub fn validate(config: Option<&Config>, lease: Duration, snat: &Snat) -> Vec<Re
 
     if config.outside.device != config.inside.device {
         let content =
-            source_check::content(config, ForgedSource::Drop, &Ranges::default(), &Quotes::default(), false);
+            source_check::content(config, ForgedSource::Drop, &Ranges::default(), &Quotes::default(), None);
         let needs = "nft_fib_inet in forward chains (Linux 5.19)";
         results.push(describe("verify_source", needs, false, check(Table::owned(TABLE), content)));
     }

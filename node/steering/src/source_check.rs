@@ -6,7 +6,7 @@
 //!   and if that device has no route to the source:
 //!     a reply to another node's `snat` ─> accept      the owner's connection tracking checks it
 //!     anything else into the TUN ───────> count, drop
-//!     to a port that the host publishes ─> accept     like a packet to the host itself
+//!     to a port that the host publishes ─> as `published` decides
 //!     from an address behind a tunnel ──> count, drop
 //! ```
 //!
@@ -17,13 +17,12 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use ipsec::policy::snat::ALIASES;
-use node_io::nftables::Expression::{
-    Accept, AtLeast, AtMost, Bits, Count, Goto, In, Is, IsNot, ReversePath, TrackingStatus,
-};
+use node_io::nftables::Expression::{Accept, AtLeast, AtMost, Count, Goto, In, Is, ReversePath};
 use node_io::nftables::{Change, Expression, Hook, SetKind, Table};
 
 use super::Config;
 use super::guard::FAMILIES;
+use super::published::PublishedPorts;
 use super::quotes::Quotes;
 use super::ranges::{Ranges, octets};
 
@@ -34,9 +33,6 @@ const OUTSIDE: &str = "outside";
 const COUNTER: &str = "forged";
 /// By family.
 const TUNNELLED: [&str; 2] = ["tunnelled4", "tunnelled6"];
-
-/// The bit of `ct status` for a connection whose destination is translated.
-const STATUS_DNAT: u32 = 1 << 5;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -53,7 +49,7 @@ pub enum ForgedSource {
 #[derive(Debug, Default)]
 pub(super) struct SourceCheck {
     /// The arguments of the last `enforce`, also if the kernel has refused them.
-    enforced: (ForgedSource, Ranges, Quotes, bool),
+    enforced: (ForgedSource, Ranges, Quotes, Option<PublishedPorts>),
     table: Option<Table>,
     /// The time of the last write, if it has failed.
     failed_at: Option<Instant>,
@@ -70,15 +66,16 @@ impl SourceCheck {
         action: ForgedSource,
         tunnelled: &Ranges,
         quotes: &Quotes,
-        has_dnat: bool,
+        published: Option<&PublishedPorts>,
     ) {
         let known = &self.enforced;
-        let is_same = (known.0, &known.1, &known.2, known.3) == (action, tunnelled, quotes, has_dnat);
+        let is_same =
+            (known.0, &known.1, &known.2, known.3.as_ref()) == (action, tunnelled, quotes, published);
         let is_retry = self.failed_at.is_some_and(|at| at.elapsed() >= RETRY_INTERVAL);
         if is_same && !is_retry || config.outside.device == config.inside.device {
             return;
         }
-        self.enforced = (action, tunnelled.clone(), quotes.clone(), has_dnat);
+        self.enforced = (action, tunnelled.clone(), quotes.clone(), published.cloned());
         self.untaken = self.take_count().unwrap_or_default();
         self.counter = 0;
         let has_failed = self.failed_at.take().is_some();
@@ -88,7 +85,7 @@ impl SourceCheck {
             return;
         }
         let written = table.map_or_else(|| Table::owned(TABLE), Ok).and_then(|mut table| {
-            table.replace(&content(config, action, tunnelled, quotes, has_dnat))?;
+            table.replace(&content(config, action, tunnelled, quotes, published))?;
             Ok(table)
         });
         match written {
@@ -118,7 +115,7 @@ pub(super) fn content(
     action: ForgedSource,
     tunnelled: &Ranges,
     quotes: &Quotes,
-    has_dnat: bool,
+    published: Option<&PublishedPorts>,
 ) -> Vec<Change> {
     let from_outside = Expression::device(libc::NFT_META_IIFNAME, &config.outside.device);
     let into_tunnel = Expression::device(libc::NFT_META_OIFNAME, &config.tun);
@@ -144,23 +141,9 @@ pub(super) fn content(
         [ipv4.destination.clone(), AtLeast(octets(ALIASES.first())), AtMost(octets(ALIASES.last()))];
     content.push(rule(&[&into_tunnel, &ipv4.matches(), &is_alias, &[Accept]]));
     content.push(rule(&[&into_tunnel, &fails]));
-    content.extend(has_dnat.then(|| rule(&[&is_published(config), &[Accept]])));
+    content.extend(published.iter().flat_map(|it| it.rules(config, OUTSIDE)));
     for (family, name) in FAMILIES.iter().zip(TUNNELLED) {
         content.push(rule(&[&family.matches(), &[family.source.clone(), In(name)], &fails]));
     }
     content
-}
-
-/// Matches what the host's destination NAT sends to a container or VM. A client of another node arrives there in clear. The hosts
-/// on the inside stay protected, because they trust a client's address. The match turns on connection tracking, so it is only for
-/// hosts that have such NAT.
-pub(super) fn is_published(config: &Config) -> Vec<Expression> {
-    let is_translated = [
-        TrackingStatus,
-        Bits { keep: STATUS_DNAT.to_ne_bytes().into(), flip: vec![0; 4] },
-        IsNot(vec![0; 4]),
-    ];
-    let [inside, tun] =
-        [&config.inside.device, &config.tun].map(|it| Expression::other_device(libc::NFT_META_OIFNAME, it));
-    [&inside[..], &tun, &is_translated].concat()
 }

@@ -16,9 +16,9 @@ use node_io::nftables::{Change, Expression, Hook, SetKind, Table};
 
 use super::Config;
 use super::guard::{FAMILIES, Policy, remove_table};
+use super::published::PublishedPorts;
 use super::quotes::Quotes;
 use super::ranges::Ranges;
-use super::source_check::is_published;
 
 const TABLE: &str = "pontoon_source_guard";
 const FORWARD: &str = "forward";
@@ -34,17 +34,17 @@ pub(super) struct Sources {
     direct: Ranges,
     default_sources: Ranges,
     quotes: Quotes,
-    has_dnat: bool,
+    published: Option<PublishedPorts>,
 }
 
 impl Sources {
-    pub(super) fn new(policy: &Policy, quotes: Quotes, has_dnat: bool) -> Sources {
+    pub(super) fn new(policy: &Policy, quotes: Quotes, published: Option<PublishedPorts>) -> Sources {
         Sources {
             protected: policy.protected.clone(),
             direct: policy.direct_output.clone(),
             default_sources: policy.default_sources.clone(),
             quotes,
-            has_dnat,
+            published,
         }
     }
 }
@@ -88,6 +88,7 @@ fn content(config: &Config, sources: &Sources) -> Vec<Change> {
     ];
     content.extend(sources.quotes.rules(OUTSIDE, &[Drop]));
     content.push(rule(OUTSIDE, &[&into_tunnel, &[Accept]]));
+    let mut last = Vec::new();
     for (family, [protected, direct]) in FAMILIES.iter().zip(SETS) {
         for (name, ranges) in [(protected, &sources.protected), (direct, &sources.direct)] {
             content.push(Change::Set { name, key: family.key, value: None, kind: SetKind::Intervals });
@@ -97,11 +98,10 @@ fn content(config: &Config, sources: &Sources) -> Vec<Change> {
         for to in family.within(&family.destination, &sources.default_sources) {
             content.push(rule(OUTSIDE, &[&family.matches(), &to, &drops_unless_direct]));
         }
-        content.extend(
-            sources.has_dnat.then(|| rule(OUTSIDE, &[&family.matches(), &is_published(config), &[Accept]])),
-        );
         let is_protected = [family.source.clone(), In(protected)];
-        content.push(rule(OUTSIDE, &[&family.matches(), &is_protected, &drops_unless_direct]));
+        last.push(rule(OUTSIDE, &[&family.matches(), &is_protected, &drops_unless_direct]));
     }
+    content.extend(sources.published.iter().flat_map(|it| it.rules(config, OUTSIDE)));
+    content.extend(last);
     content
 }

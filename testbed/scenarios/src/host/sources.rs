@@ -111,22 +111,31 @@ fn forged_sources(env: &TestEnv) -> Result {
         ensure!(has_passed == passes, "an error about options before header {next} passes: {has_passed}");
     }
 
-    // The node publishes a container's port, and forwards another address to a server.
+    // The node publishes a container's port, and forwards other addresses to servers.
     world.gateway.ip_all(&[
-        "link add docker0 type veth peer name container",
+        "link add docker0 type bridge",
+        "link add dmz0 type veth peer name container",
+        "address add 172.18.0.1/24 dev dmz0",
+        "link set dmz0 up",
         "address add 172.17.0.1/24 dev docker0",
         "address add 198.51.100.201/32 dev lo",
         "address add 198.51.100.202/32 dev lo",
+        "address add 198.51.100.203/32 dev lo",
+        "address add 198.51.100.200/32 dev lo",
         "link set docker0 up",
         "link set container up",
+        "route add 10.10.0.79 dev docker0",
     ])?;
     outsider.ip(&format!("route add 198.51.100.200/30 via {NODE} table 50"))?;
-    let rules = "ip daddr 198.51.100.201 dnat to 172.17.0.2; ip daddr 198.51.100.202 dnat to 10.10.0.78;";
+    let targets = ["172.18.0.2", "172.17.0.2", "10.10.0.78", "10.10.0.79"];
+    let rules = String::from_iter(
+        (200..).zip(targets).map(|(own, to)| format!("ip daddr 198.51.100.{own} dnat to {to};")),
+    );
     let table =
         format!("table ip docker {{ chain ports {{ type nat hook prerouting priority -100; {rules} }}; }}");
     world.gateway.run("nft", &[&table])?;
     wait_until!(TIMEOUT, is_forwarded(OTHER_CLIENT, "198.51.100.201")?, "a published port is not reached")?;
-    for to in ["198.51.100.202", "172.17.0.2"] {
+    for to in ["198.51.100.200", "198.51.100.202", "198.51.100.203", "172.17.0.2"] {
         ensure!(!is_forwarded(OTHER_CLIENT, to)?, "beside DNAT, a client's source is forwarded to {to}");
     }
 
