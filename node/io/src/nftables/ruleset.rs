@@ -69,9 +69,9 @@ pub fn device_with_subnet(ip: IpAddr) -> Option<String> {
     found.interface_name.split(':').next().map(str::to_owned)
 }
 
-/// Returns the addresses of all devices but one.
-pub fn host_addresses(except: &str) -> io::Result<Vec<IpAddr>> {
-    let entries = nix::ifaddrs::getifaddrs()?.filter(|entry| entry.interface_name != except);
+/// Returns the addresses of the chosen devices.
+pub fn host_addresses(is_chosen: impl Fn(&str) -> bool) -> io::Result<Vec<IpAddr>> {
+    let entries = nix::ifaddrs::getifaddrs()?.filter(|entry| is_chosen(&entry.interface_name));
     let ip = |it: nix::sys::socket::SockaddrStorage| {
         it.as_sockaddr_in().map(|it| it.ip().into()).or(it.as_sockaddr_in6().map(|it| it.ip().into()))
     };

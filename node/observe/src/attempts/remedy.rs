@@ -22,7 +22,7 @@ pub fn of(cause: Cause, outcome: &Outcome) -> String {
             format!("add the peer's address to {table}.remote.address, or remove that key")
         }
         Cause::LocalAddress => format!("make the peer connect to {table}.local.address, or change that key"),
-        Cause::NodeAddress => "make the peer connect to a service address; check the DNS name that it uses, and \
+        Cause::NodeAddress => "make the peer connect to an outside service address; check the DNS name that it uses, and \
                                any port forwarding"
             .into(),
         Cause::SourceAddress => format!(
@@ -147,9 +147,10 @@ pub fn of(cause: Cause, outcome: &Outcome) -> String {
             "if a firewall or a provider drops IP protocol 50, set {table}.encap = true; otherwise check that the \
              hosts behind the peer respond, and that the peer routes their replies into the tunnel without NAT"
         ),
-        Cause::NoReply => format!(
-            "run `pontoon trace {user} HOST[:PORT]` for a host that the peer must reach; often that host has no route back"
-        ),
+        Cause::NoReply => {
+            let peer = node_api::output::shell_quoted(outcome.peer_id.as_deref().unwrap_or("PEER"));
+            format!("run `pontoon trace {peer} HOST[:PORT]` for a host that the peer must reach; often that host has no route back")
+        }
         Cause::SnatPorts => "list more addresses in the pool's snat, or make the pool smaller".into(),
         Cause::SnatLimit => {
             "find the program that opens them; otherwise raise the pool's snat_connections or nf_conntrack_max".into()

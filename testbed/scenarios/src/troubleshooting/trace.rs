@@ -112,6 +112,9 @@ fn faults(env: &TestEnv) -> Result {
     with_rules(&gateways, "forward", "oifname pontoon0 drop", || {
         tracer.fails(&syn, "firewall", &["none in 2 s"])
     })?;
+    with_rules(&gateways, "forward", "meta l4proto tcp reject with tcp reset", || {
+        tracer.fails(&syn, "firewall", &[])
+    })?;
     with_rules(&gateways, "forward", "ip ttl < 200 drop", || {
         tracer.fails(&syn, "firewall", &["has not left"])
     })?;
@@ -134,6 +137,10 @@ fn faults(env: &TestEnv) -> Result {
     let found = cluster.any()?.json(&["diagnose", &fixture.inner()?.to_string()])?;
     ensure!(found["attempts"][0]["peer_id"] == ALICE, "by the inner address: {found}");
     ensure!(found["denied"] == json!([]), "a probe has counted as denied traffic: {found}");
+    let is_refused = |_| {
+        cluster.any()?.cli(&["trace", ALICE, &SERVER.to_string()]).map(|it| it.stderr.contains("30 traces"))
+    };
+    ensure!((0..30).map(is_refused).any(|it: Result<bool>| it.unwrap_or(false)), "the rate is not limited");
     Ok(())
 }
 
@@ -152,7 +159,11 @@ fn site(env: &TestEnv) -> Result {
     })?;
     tracer.replies(&host, &[&format!("from {INSIDE} to {SITE_HOST}")])?;
     tracer.replies(&format!("{host} --from {SERVER}"), &[&format!("from {SERVER} to")])?;
-    tracer.replies(&format!("{BRANCH} {SERVER}"), &["echo reply from"])?;
+    tracer.replies(&format!("{BRANCH} {SERVER}"), &["echo reply from", "to test the way to the peer"])?;
+    let gateways = Vec::from_iter(cluster.edges().map(|it| cluster.machine(it)));
+    with_rules(&gateways, "forward", "policy drop; meta ipsec exists accept", || {
+        tracer.fails(&format!("{host} --from {SERVER}"), "firewall", &["drops such packets"])
+    })?;
     tracer.fails(&format!("{host}:9"), "port-closed", &[])?;
     with_rules(&[&cluster.client], "input", "meta l4proto icmp drop", || {
         tracer.fails(&host, "host-silent", &[])

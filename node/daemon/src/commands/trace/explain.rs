@@ -6,33 +6,45 @@ use std::time::Instant;
 
 use ipsec::esp::{DropReason, Flow};
 use ipsec::record::IkeRecord;
+use ipsec::types::Millis;
+use node_api::diagnose::Attempt;
 use node_api::error::UserError;
 use node_api::trace::Cause;
 use node_config::networks::selector_text;
-use node_control::config::blocking;
 use node_control::{ControlResult, Handle as _, call};
 use node_datapath::trace::{Probe, Reply};
+use node_io::clock::{Clock as _, SystemClock};
 use node_io::echo::EchoSocket;
 use node_io::netlink::next_hop::NextHop;
 use node_io::netlink::{Netlink, NetlinkError};
 use node_io::nftables::ruleset::{device_index, device_name};
-use node_steering::dropping_chain;
 
+use super::firewall::{self, device_towards, find_chain};
 use super::plan::{self, Plan};
 use super::watch::Seen;
 use super::{FURTHER_TIMEOUT, Failure, REPLY_TIMEOUT, Report};
 use crate::commands::POLL_INTERVAL;
 use crate::daemon::Daemon;
 
-const FIREWALL_FIX: &str = "accept the traffic from and to the TUN device there; rules for the kernel's IPsec policy never match \
-     (docs/deploy/firewalls.md)";
+/// ESP that has arrived this recently shows that the way from the peer works.
+const RECENT_ESP_S: u64 = 10;
+
+/// The errors with which a Child SA is refused (RFC 7296, 2.21.3 and 3.10.1).
+const CHILD_ERRORS: [&str; 6] = [
+    "TS_UNACCEPTABLE",
+    "NO_PROPOSAL_CHOSEN",
+    "NO_ADDITIONAL_SAS",
+    "SINGLE_PAIR_REQUIRED",
+    "INTERNAL_ADDRESS_FAILURE",
+    "FAILED_CP_REQUIRED",
+];
 
 impl Daemon {
     pub(super) fn describe_tunnel(&self, record: &IkeRecord, plan: Option<&Plan>) -> String {
         let node = &self.config.name;
         let Some(plan) = plan else { return format!("{} on {node}", record.peer_id) };
         let (source, child) = (plan.probe.source, &plan.child.name);
-        let silence = if self.has_received_esp(record) { "" } else { "; no ESP has arrived from the peer" };
+        let silence = if self.esp_age_s(record).is_some() { "" } else { "; no ESP has arrived on it here" };
         if plan.is_behind_peer {
             format!("to {} on {node}, child {child}", record.peer_id)
         } else {
@@ -46,7 +58,10 @@ impl Daemon {
             let peer = record.peer_id.to_string();
             let found = self.handle(call::Attempts { peer: Some(peer.clone()) }).await.unwrap_or_default();
             let mut own = found.attempts.into_iter().filter(|it| it.peer_id.as_ref() == Some(&peer));
-            if let Some(refused) = own.find(|it| it.cause.is_some() && it.notify.is_some()) {
+            let since = node_pki::record::format_time((record.established_at.0 / 1_000).saturating_sub(1));
+            let refuses_child =
+                |it: &Attempt| CHILD_ERRORS.contains(&it.notify.as_deref().unwrap_or_default());
+            if let Some(refused) = own.find(|it| refuses_child(it) && it.at >= since) {
                 failure.text +=
                     &format!("; last failure: {} ({})", refused.why, refused.notify.unwrap_or_default());
                 failure.fix = refused.fix.unwrap_or(failure.fix);
@@ -76,25 +91,58 @@ impl Daemon {
         grants.find_map(|it| it.rule).map_or("a rule allows it".to_owned(), |rule| format!("rule {rule}"))
     }
 
-    /// For a host behind the peer.
-    pub(super) fn explain_outward(&self, plan: &Plan, seen: &Seen, report: &mut Report) -> Option<Failure> {
-        let (Probe { source, destination, .. }, peer) = (plan.probe, plan.record.path.peer);
-        report.pass("sent", format!("from {source} to {destination}, in ESP to {}", peer.ip()));
-        if let Some(reply) = seen.reply {
-            return replied(plan, reply, report);
+    /// For a host behind the peer. The probe passes no firewall of the node, so the rules are evaluated instead.
+    pub(super) async fn explain_outward(
+        &self,
+        plan: &Plan,
+        seen: &Seen,
+        report: &mut Report,
+    ) -> ControlResult<Option<Failure>> {
+        let (probe @ Probe { source, destination, .. }, peer) = (plan.probe, plan.record.path.peer.ip());
+        let (node, tun) = (&self.config.name, self.tun());
+        let device = device_towards(&tun, destination, source).await;
+        if let Some(device) = &device {
+            for (from, to, packet, what) in [
+                (device, &tun, probe.request(0), "such packets"),
+                (&tun, device, probe.answer(), "the replies"),
+            ] {
+                if let Some(chain) =
+                    find_chain(from, Some(to), packet, *from == tun && device != &tun).await?
+                {
+                    let text = format!("{chain} on {node} drops {what}");
+                    return Ok(Some(Failure {
+                        step: "sent",
+                        cause: Cause::Firewall,
+                        text,
+                        fix: firewall::FIX.to_owned(),
+                    }));
+                }
+            }
         }
-        if self.has_received_esp(&plan.record) {
-            let fix = format!(
-                "check that {destination} is up, has a route to {source}, and that its firewall and the peer's admit it"
-            );
-            return Some(no_reply(Cause::HostSilent, "; earlier ESP packets of the peer have arrived", fix));
+        let hint =
+            if device.is_some() { "" } else { "; to check the forward chains, give a host with --from" };
+        report.pass("sent", format!("from {source} to {destination}, in ESP to {peer}{hint}"));
+        if let Some(reply) = seen.reply {
+            return Ok(replied(plan, reply, report));
         }
         let carrier = if plan.record.path.encapsulates() { "UDP port 4500" } else { "IP protocol 50" };
-        let fix = format!(
-            "check that {carrier} passes to and from {}, and then the peer's routes and firewall",
-            peer.ip()
+        let of_way = format!("that {carrier} passes to and from {peer}");
+        let of_host = format!(
+            "that {destination} is up, has a route to {source}, and that its firewall and the peer's admit the probe"
         );
-        Some(no_reply(Cause::NoEsp, ", and no ESP at all has arrived from the peer", fix))
+        let age_s = self.esp_age_s(&plan.record);
+        let seen = age_s.map_or("; no ESP has arrived on this child".to_owned(), |it| {
+            format!("; the last ESP arrived {it} s ago")
+        });
+        Ok(Some(if age_s.is_some_and(|it| it <= RECENT_ESP_S) {
+            no_reply(Cause::HostSilent, &seen, format!("check {of_host}; otherwise {of_way}"))
+        } else {
+            no_reply(
+                Cause::NoEsp,
+                &seen,
+                format!("if the peer is only idle, check {of_host}; otherwise {of_way}"),
+            )
+        }))
     }
 
     /// For a host on our side, or behind another tunnel.
@@ -105,9 +153,11 @@ impl Daemon {
         report: &mut Report,
     ) -> ControlResult<Option<Failure>> {
         let (node, probe, host) = (&self.config.name, plan.probe, plan.probe.destination);
-        let tun = self.config.interfaces.as_ref().map(|it| it.tun.clone()).unwrap_or_default();
+        let tun = self.tun();
         let Some((forwarder, device)) = &seen.departure else {
-            if let Some(reply @ (Reply::Answer | Reply::Reset)) = seen.reply {
+            if let Some(reply @ (Reply::Answer | Reply::Reset)) = seen.reply
+                && device_towards(&tun, probe.source, host).await.is_none()
+            {
                 report.pass("forwarded", format!("to {node} itself"));
                 return Ok(replied(plan, reply, report));
             }
@@ -129,12 +179,20 @@ impl Daemon {
         if let Some(reply) = seen.reply {
             return Ok(replied(plan, reply, report));
         }
-        if let Some(chain) = find_chain(device, Some(&tun), probe.answer(), true).await? {
-            return Ok(Some(no_reply(
+        if Flow::of(&probe.answer()).is_ok_and(|it| !self.worker.directory().carries(&it)) {
+            return Ok(Some(Failure { step: "reply", ..plan::not_routed(probe.source) }));
+        }
+        let chains = self.reply_chains(probe).await;
+        let dropped = chains.first().map(|(at, chain)| {
+            let condition = if at == node { "" } else { " if it returns there" };
+            no_reply(
                 Cause::Firewall,
-                &format!("; {chain} on {node} drops it"),
-                FIREWALL_FIX.to_owned(),
-            )));
+                &format!("; {chain} on {at} drops it{condition}"),
+                firewall::FIX.to_owned(),
+            )
+        });
+        if chains.first().is_some_and(|(at, _)| at == node) {
+            return Ok(dropped);
         }
         if is_transit || !answers_node(probe, device).await {
             let also = if is_transit { String::new() } else { format!(", nor to {node}'s own address") };
@@ -142,11 +200,8 @@ impl Daemon {
                 format!("check that {host} is up, and that its firewall and any on the way admit the probe");
             return Ok(Some(no_reply(Cause::HostSilent, &also, fix)));
         }
-        Ok(Some(no_reply(
-            Cause::NoRouteBack,
-            &format!(", although the host answers {node}'s own address"),
-            self.way_back(plan),
-        )))
+        let although = format!(", although the host answers {node}'s own address");
+        Ok(dropped.or_else(|| Some(no_reply(Cause::NoRouteBack, &although, self.way_back(plan, device)))))
     }
 
     async fn not_forwarded(&self, probe: Probe, tun: &str) -> ControlResult<Failure> {
@@ -160,6 +215,13 @@ impl Daemon {
             .await
             .map_err(failed)?
         {
+            NextHop::None if !is_forwarding(tun, host) => {
+                return failure(
+                    Cause::NoRoute,
+                    format!("forwarding is turned off on {node}"),
+                    "run pontoon doctor there",
+                );
+            }
             NextHop::None => {
                 let fix = format!(
                     "add a route to {host} on all gateways; `ip route get {host} from {} iif {tun}` shows the kernel's reason",
@@ -174,7 +236,7 @@ impl Daemon {
         };
         let device = neighbour.as_ref().map(|(.., device)| device.as_str());
         if let Some(chain) = find_chain(tun, device, probe.request(0), false).await? {
-            return failure(Cause::Firewall, format!("{chain} on {node} drops the probe"), FIREWALL_FIX);
+            return failure(Cause::Firewall, format!("{chain} on {node} drops the probe"), firewall::FIX);
         }
         match neighbour {
             Some((link, address, device))
@@ -202,9 +264,13 @@ impl Daemon {
         }
     }
 
-    fn way_back(&self, plan: &Plan) -> String {
+    /// The probe has left through `device`.
+    fn way_back(&self, plan: &Plan, device: &str) -> String {
         let (gateway, source) = (self.gateway.load(), plan.probe.source);
-        if gateway.snat.translates(source) {
+        let sides = self.config.interfaces.iter().flat_map(|it| [&it.outside, &it.inside]);
+        let mut addresses = sides.filter(|it| it.device == device).flat_map(|it| &it.addresses);
+        let (is_masqueraded, block) = gateway.snat.translation(source);
+        if is_masqueraded || block.is_some_and(|block| addresses.any(|it| it.ip == block.address)) {
             return "let the host's firewall admit the address to which snat translates, and route that address to the gateways".to_owned();
         }
         let pool = gateway
@@ -225,11 +291,17 @@ impl Daemon {
         )
     }
 
-    /// The window of a Child SA outlasts a takeover, unlike its counters.
-    fn has_received_esp(&self, record: &IkeRecord) -> bool {
+    /// Returns the seconds since the last ESP packet of the peer, if this node has received one on a current Child SA.
+    fn esp_age_s(&self, record: &IkeRecord) -> Option<u64> {
         let stats = record.children.iter().filter_map(|it| self.worker.known_stats(it.spi_in));
-        stats.into_iter().any(|it| it.edge.load(Relaxed) > 0)
+        let last = stats.map(|it| it.last_inbound_ms.load(Relaxed)).max().filter(|it| *it > 0)?;
+        Some(SystemClock.now().since(Millis(last)) / 1_000)
     }
+}
+
+fn is_forwarding(tun: &str, host: IpAddr) -> bool {
+    let setting = if host.is_ipv4() { format!("ipv4/conf/{tun}") } else { "ipv6/conf/all".to_owned() };
+    !std::fs::read_to_string(format!("/proc/sys/net/{setting}/forwarding")).is_ok_and(|it| it.trim() == "0")
 }
 
 pub(super) fn dropped(plan: &Plan, reason: DropReason) -> Failure {
@@ -319,17 +391,6 @@ fn no_reply(cause: Cause, more: &str, fix: String) -> Failure {
 
 fn target(Probe { destination, ports, .. }: Probe) -> String {
     ports.map_or(destination.to_string(), |[_, port]| SocketAddr::new(destination, port).to_string())
-}
-
-/// Names a chain of this node's firewall that is certain to drop `packet`.
-async fn find_chain(
-    from: &str,
-    to: Option<&str>,
-    packet: Vec<u8>,
-    is_reply: bool,
-) -> ControlResult<Option<String>> {
-    let (from, to) = (from.to_owned(), to.map(str::to_owned));
-    blocking(move || dropping_chain(&from, to.as_deref(), &Flow::of(&packet).ok()?, is_reply)).await
 }
 
 /// Repeats the probe from this node's own address. A reset is an answer too.

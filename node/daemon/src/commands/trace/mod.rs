@@ -5,6 +5,7 @@
 //! ```
 
 mod explain;
+mod firewall;
 mod plan;
 mod watch;
 
@@ -16,6 +17,7 @@ use node_api::trace::{Cause, IS_SITE, Step, Trace, TraceRequest};
 use node_control::config::blocking;
 use node_control::{ControlResult, Handle, call};
 use node_datapath::trace::{Probe, Reply};
+use node_io::nftables::ruleset::host_addresses;
 use plan::Plan;
 
 use super::remote_owner;
@@ -64,7 +66,7 @@ impl Daemon {
         may_forward: bool,
     ) -> ControlResult<Trace> {
         plan::check(&request)?;
-        let (cluster, gateway, own) = (self.member()?, self.gateway.load().clone(), self.inside_addresses());
+        let (cluster, gateway, own) = (self.member()?, self.gateway.load().clone(), self.own_sources());
         let (state, wanted) = (cluster.state(), request.clone());
         let found = blocking(move || plan::find(&wanted, &state, &gateway, &own)).await??;
         let Some((record, plan)) = found else {
@@ -121,7 +123,7 @@ impl Daemon {
         };
         report.pass("access", self.describe_access(plan).await);
         let failure = if plan.is_behind_peer {
-            self.explain_outward(plan, &seen, report)
+            self.explain_outward(plan, &seen, report).await?
         } else {
             self.explain_inward(plan, &seen, report).await?
         };
@@ -147,7 +149,12 @@ impl Daemon {
         // The second attempt tells the size from chance.
         for _ in 0..2 {
             let text = match echo(mtu).await? {
-                Some(Reply::Answer) => format!("{mtu} bytes pass too"),
+                Some(Reply::Answer) if plan.is_behind_peer => format!("{mtu} bytes pass too"),
+                // A packet to the peer would count as its activity.
+                Some(Reply::Answer) => format!(
+                    "{mtu} bytes pass too between {} and the host; to test the way to the peer, trace {}",
+                    self.config.name, plan.probe.source
+                ),
                 Some(Reply::Error { from, kind, code }) if explain::is_too_big(from, kind, code) => {
                     format!("{from} reports that {mtu} bytes are too many, and senders adapt")
                 }
@@ -158,6 +165,16 @@ impl Daemon {
             return Ok(None);
         }
         Ok(Some(explain::small_packets_only(plan, mtu)))
+    }
+
+    /// Returns the preferred sources of a probe into a tunnel: the inside service addresses, and then those of the inside device.
+    fn own_sources(&self) -> Vec<std::net::IpAddr> {
+        let device = self.config.interfaces.as_ref().map(|it| it.inside.device.as_str());
+        let own = host_addresses(|name| Some(name) == device).unwrap_or_default();
+        self.inside_addresses()
+            .into_iter()
+            .chain(own.into_iter().filter(|it| !plan::is_special(it)))
+            .collect()
     }
 
     fn inside_addresses(&self) -> Vec<std::net::IpAddr> {

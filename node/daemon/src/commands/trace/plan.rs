@@ -40,11 +40,6 @@ type Found = (Arc<IkeRecord>, Result<Plan, Failure>);
 
 /// Refuses the addresses that no tunnel carries. The node itself would reach them.
 pub fn check(request: &TraceRequest) -> ControlResult<()> {
-    let is_special = |ip: &IpAddr| match ip {
-        _ if ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() => true,
-        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
-    };
     let what = match [request.host].into_iter().chain(request.from).find(is_special) {
         Some(ip) => format!("{ip} is not a routable unicast address"),
         None if request.from.is_some_and(|it| it.is_ipv4() != request.host.is_ipv4()) => {
@@ -54,6 +49,14 @@ pub fn check(request: &TraceRequest) -> ControlResult<()> {
         None => return Ok(()),
     };
     Err(UserError::usage(format!("{what}; nothing was sent")))
+}
+
+pub fn is_special(ip: &IpAddr) -> bool {
+    match ip {
+        _ if ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() => true,
+        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
+    }
 }
 
 /// Visits all tunnels. `own` are the preferred sources on our side.
@@ -90,7 +93,11 @@ pub fn find(
     });
     Ok(Some(match plans.min_by_key(|(priority, plan)| (!plan.is_behind_peer, *priority)) {
         Some((_, plan)) => (plan.record.clone(), Ok(plan)),
-        None => (records[0].clone(), Err(without_child(request, &records, gateway))),
+        None => {
+            let routed = records.iter().flat_map(|it| routes.destinations(state, it.spi));
+            let is_routed = routed.into_iter().any(|it| contains(&it.selector, request.host));
+            (records[0].clone(), Err(without_child(request, &records, gateway, is_routed)))
+        }
     }))
 }
 
@@ -146,8 +153,13 @@ pub fn no_tunnel(request: &TraceRequest) -> Failure {
     Failure { step: "tunnel", cause: Cause::NoTunnel, text, fix }
 }
 
-/// Explains why no Child SA of `records` carries the probe.
-fn without_child(request: &TraceRequest, records: &[&Arc<IkeRecord>], gateway: &Gateway) -> Failure {
+/// Explains why no Child SA of `records` carries the probe. The host `is_routed` into one of them.
+fn without_child(
+    request: &TraceRequest,
+    records: &[&Arc<IkeRecord>],
+    gateway: &Gateway,
+    is_routed: bool,
+) -> Failure {
     let (host, connection) = (request.host, gateway.connection(&records[0].connection));
     let children = Vec::from_iter(records.iter().flat_map(|it| live_children(it)));
     let has_host =
@@ -174,7 +186,22 @@ fn without_child(request: &TraceRequest, records: &[&Arc<IkeRecord>], gateway: &
         children.iter().map(|it| format!("{} with {}", list(&it.local_ts), list(&it.remote_ts))),
     );
     let pairs = if pairs.is_empty() { "no child".to_owned() } else { abridged(&pairs, LISTED_MAX, "; ") };
-    let fix = if children.iter().any(|it| has_host(&it.local_ts, &it.remote_ts)) {
+    let includes = |side: fn(&ChildRecord) -> &[Selector]| {
+        narrowest(children.iter().flat_map(|it| side(it)), host).is_some()
+    };
+    if !is_routed && includes(|it| &it.remote_ts) && (request.from.is_some() || !includes(|it| &it.local_ts))
+    {
+        return not_routed(host);
+    }
+    let sources = children.iter().flat_map(|it| if is_routed { &it.local_ts } else { &it.remote_ts });
+    let has_source =
+        request.from.is_some() || sources.filter_map(first_host).any(|it| it.is_ipv4() == host.is_ipv4());
+    let is_included = includes(|it| &it.local_ts) || includes(|it| &it.remote_ts);
+    if is_included && !has_source {
+        let text = format!("they suggest no source for the probe; the tunnel has {pairs}");
+        return failure(Cause::OutsideSelectors, text, "add --from ADDRESS");
+    }
+    let fix = if is_included {
         "choose a port or a --from that the selectors include"
     } else if configured.is_empty() {
         "add the host's network to local_ts or remote_ts of a child, on both sides"
@@ -186,6 +213,13 @@ fn without_child(request: &TraceRequest, records: &[&Arc<IkeRecord>], gateway: &
         format!("the probe to {host} is outside them; the tunnel has {pairs}"),
         fix,
     )
+}
+
+/// For an address within the peer's selectors.
+pub fn not_routed(address: IpAddr) -> Failure {
+    let text = format!("{address} is within the peer's selectors, but is not routed into its tunnel");
+    let fix = "add its network to `routes` of the child, or let the peer announce it".to_owned();
+    Failure { step: "selectors", cause: Cause::NoRoute, text, fix }
 }
 
 fn live_children(record: &IkeRecord) -> impl Iterator<Item = &ChildRecord> {

@@ -50,6 +50,7 @@ pub struct Seen {
 impl Daemon {
     /// Registers the handler that begins to await a probe, and reports on it.
     pub fn serve_traces(&self) {
+        self.serve_reply_chains();
         let watches = Watches { worker: self.worker.clone(), by_token: Arc::default() };
         self.serve_documents(method::TRACE, move |(source, destination, ports, token): WatchedProbe, _| {
             watches.clone().watch(Probe { source, destination, ports, token })

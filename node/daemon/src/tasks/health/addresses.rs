@@ -41,7 +41,7 @@ pub async fn watch(
 
 /// Adds the host's service addresses to `file`, and returns those in it that the host lacks.
 fn lost(service: &[IpAddr], tun: &str, file: &Path) -> Vec<IpAddr> {
-    let Ok(mut present) = host_addresses(tun) else { return Vec::new() };
+    let Ok(mut present) = host_addresses(|device| device != tun) else { return Vec::new() };
     present.retain(|ip| service.contains(ip));
     let text = std::fs::read_to_string(file).unwrap_or_default();
     let mut seen: BTreeSet<IpAddr> =

@@ -1,0 +1,70 @@
+//! Asks the gateways' firewalls about the packets of a trace that no node has seen.
+
+use std::net::IpAddr;
+
+use ipsec::esp::Flow;
+use node_control::ControlResult;
+use node_control::config::blocking;
+use node_datapath::trace::Probe;
+use node_io::netlink::Netlink;
+use node_io::netlink::next_hop::NextHop;
+use node_io::nftables::ruleset::{device_index, device_name};
+use node_steering::dropping_chain;
+
+use crate::cluster::method::{self, WatchedProbe};
+use crate::daemon::Daemon;
+
+pub const FIX: &str = "accept the traffic from and to the TUN device there; rules for the kernel's IPsec policy never match \
+     (docs/deploy/firewalls.md)";
+
+impl Daemon {
+    /// Registers the handler that names the chain which would drop the reply to a probe.
+    pub(super) fn serve_reply_chains(&self) {
+        let tun = self.tun();
+        self.serve_documents(
+            method::REPLY_CHAIN,
+            move |(source, destination, ports, token): WatchedProbe, _| {
+                let (tun, probe) = (tun.clone(), Probe { source, destination, ports, token });
+                async move {
+                    let Some(device) = device_towards(&tun, source, destination).await else {
+                        return Ok(None);
+                    };
+                    find_chain(&device, Some(&tun), probe.answer(), true).await
+                }
+            },
+        );
+    }
+
+    /// Returns the gateways that would drop the reply to `probe` from our side, each with its chain. This node comes first.
+    pub(super) async fn reply_chains(&self, probe: Probe) -> Vec<(String, String)> {
+        let wanted: WatchedProbe = (probe.source, probe.destination, probe.ports, probe.token);
+        let answers =
+            self.fan_out_documents(self.all_gateways(), method::REPLY_CHAIN, move |_| wanted).await.0;
+        let mut found = Vec::from_iter(answers.into_iter().filter_map(|(node, chain)| Some((node, chain?))));
+        found.sort_by_key(|(node, _)| *node != self.config.name);
+        found
+    }
+
+    pub(super) fn tun(&self) -> String {
+        self.config.interfaces.as_ref().map(|it| it.tun.clone()).unwrap_or_default()
+    }
+}
+
+/// Returns the device through which a packet from a tunnel leaves, unless it is for this node or has no route.
+pub async fn device_towards(tun: &str, source: IpAddr, destination: IpAddr) -> Option<String> {
+    match Netlink::open().ok()?.next_hop(device_index(tun)?, source, destination).await.ok()? {
+        NextHop::Neighbour { link, .. } => device_name(link),
+        NextHop::Local | NextHop::None => None,
+    }
+}
+
+/// Names a chain of this node's firewall that is certain to drop `packet`.
+pub async fn find_chain(
+    from: &str,
+    to: Option<&str>,
+    packet: Vec<u8>,
+    is_reply: bool,
+) -> ControlResult<Option<String>> {
+    let (from, to) = (from.to_owned(), to.map(str::to_owned));
+    blocking(move || dropping_chain(&from, to.as_deref(), &Flow::of(&packet).ok()?, is_reply)).await
+}
