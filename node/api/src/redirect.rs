@@ -21,6 +21,9 @@ pub struct Redirected {
     pub supported: u64,
     /// The others, which stay.
     pub unsupported: u64,
+    /// The target is a name by which this gateway identifies itself, so it may lead back here.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_own_name: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unanswered: Vec<crate::Unanswered>,
 }

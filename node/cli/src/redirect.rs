@@ -31,6 +31,9 @@ pub fn execute(args: RedirectArgs, context: &Context) -> Result<Exit, UserError>
     if let Some(peer) = args.peer.filter(|_| done.supported + done.unsupported == 0) {
         context.suggest_peers(&peer);
     }
+    if done.is_own_name {
+        context.out.warn("warning: the target is this gateway's own identity; while that name leads here, these peers cannot log in");
+    }
     let text = |it: &Redirected| text(it) + &crate::user::text::unanswered(&it.unanswered);
     context.finish_change((&done, &done.unanswered), text, |it| rows!(it => supported, unsupported))
 }

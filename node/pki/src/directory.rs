@@ -189,7 +189,10 @@ fn entries(path: &Path) -> Result<Vec<(IssuedCertificate, bool)>, UserError> {
     if !files::exists(&path) {
         return Ok(Vec::new());
     }
-    let invalid = |why: String| UserError::usage(format!("cannot use {}", path.display())).why(why);
+    let invalid = |why: String| {
+        UserError::usage(format!("cannot use {}", path.display())).why(why)
+        .hint("restore that file; a cluster that has the CA's key can also issue and revoke from another working directory")
+    };
     let file: RecordsFile =
         serde_json::from_slice(without_bom(&read(&path)?)).map_err(|error| invalid(error.to_string()))?;
     let convert = |it: &Entry| Ok((record::from_json(&it.record).map_err(invalid)?, it.from_cluster));

@@ -91,7 +91,8 @@ pub struct UpdateArgs {
 }
 
 pub fn execute(command: UserCommand, context: &Context) -> Result<Exit, UserError> {
-    if matches!(command, UserCommand::Disable(_) | UserCommand::Remove(_)) {
+    let revokes = matches!(command, UserCommand::Disable(_) | UserCommand::Remove(_));
+    if revokes {
         crate::pki::handover::exchange_with_defaults(context);
     }
     let changed = match command {
@@ -123,6 +124,10 @@ pub fn execute(command: UserCommand, context: &Context) -> Result<Exit, UserErro
         })?,
         UserCommand::List => return list(context),
     };
+    // The directory keeps the new revocations for a cluster that is restored from a backup.
+    if revokes {
+        crate::pki::handover::exchange_with_defaults(context);
+    }
     let awaited = awaited(&changed.unanswered, changed.action != UserAction::Add);
     context.finish_change((&changed, &awaited), text::changed, text::changed_rows)
 }

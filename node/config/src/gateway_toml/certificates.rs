@@ -126,7 +126,9 @@ impl<'a> Compiler<'a> {
         // Another authority may have a usable certificate of the same CA.
         let of_all = if refusals.is_empty() { Vec::new() } else { refused(all.certificates()) };
         for (peers, span) in refusals.iter().filter(|(peers, _)| of_all.contains(peers)) {
-            self.notes.advice(span, format!("this refuses {peers}")).help("issue the CA's certificate again");
+            self.notes
+                .advice(span, format!("this refuses {peers}"))
+                .help("issue the CA's certificate again, or remove it if one with a new key has replaced it");
         }
         if all.certificates().len() > CERTREQ_CAS_MAX {
             let text = format!(

@@ -12,6 +12,7 @@ use node_control::{Backend as _, Call, ControlResult, Request};
 use raft::state::NodeId;
 use raft::transport::LinkError;
 use serde_json::Value;
+use tokio::sync::Semaphore;
 
 use crate::cluster::method;
 use crate::daemon::Daemon;
@@ -19,6 +20,9 @@ use crate::proto::{ForwardRequest, ForwardResponse};
 
 /// By default, the CLI times out earlier; the command keeps running.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The most commands of other nodes that run at once. They outlive their callers, and must leave room for other requests.
+const FORWARDED_MAX: usize = 128;
 
 impl Daemon {
     /// Executes a command on `owner`.
@@ -29,10 +33,7 @@ impl Daemon {
         let call = serde_json::to_vec::<Call>(&request.into()).map_err(|error| failed(error.to_string()))?;
         let response = self.rpc.call(owner, method::COMMAND, &ForwardRequest { call }, FORWARD_TIMEOUT).await;
         let unanswered = |error: LinkError| match error {
-            LinkError::TimedOut => {
-                UserError::timed_out("the owning node has not finished the command, and continues it")
-                    .hint("pontoon sas")
-            }
+            LinkError::TimedOut => unfinished(),
             other => failed(other.to_string()),
         };
         let answer = response.map_err(unanswered)?.result;
@@ -41,12 +42,20 @@ impl Daemon {
 
     /// Registers the handler for commands forwarded by other nodes.
     pub fn serve_forwarded(self: &Arc<Self>) {
-        let daemon = Arc::downgrade(self);
+        let (daemon, slots) = (Arc::downgrade(self), Arc::new(Semaphore::new(FORWARDED_MAX)));
         self.rpc.register(method::COMMAND, move |_, request: ForwardRequest| {
-            let daemon = daemon.clone();
+            let (daemon, slot) = (daemon.clone(), slots.clone().try_acquire_owned());
             async move {
                 let answer = match (serde_json::from_slice(&request.call), daemon.upgrade()) {
-                    (Ok(call), Some(daemon)) => daemon.execute_forwarded(call).await,
+                    _ if slot.is_err() => {
+                        Err(UserError::failed("the owning node runs too many commands")
+                            .hint("try again later"))
+                    }
+                    (Ok(call), Some(daemon)) => {
+                        let done =
+                            tokio::time::timeout(FORWARD_TIMEOUT, daemon.execute_forwarded(call)).await;
+                        done.unwrap_or_else(|_| Err(unfinished()))
+                    }
                     _ => Err(UserError::failed("this node does not understand the command")),
                 };
                 // Serialization cannot fail: the document has only string keys and plain values.
@@ -74,6 +83,10 @@ impl Daemon {
         let document = response.write_json(&mut json).and_then(|()| serde_json::from_slice(&json));
         document.map_err(|error| UserError::failed("cannot serialize the reply").why(error))
     }
+}
+
+fn unfinished() -> UserError {
+    UserError::timed_out("the owning node has not finished the command, and continues it").hint("pontoon sas")
 }
 
 #[cfg(test)]

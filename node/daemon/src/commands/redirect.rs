@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use ipsec::policy::GatewayId;
+use ipsec::policy::{GatewayId, Identity};
 use ipsec::record::Phase;
 use node_api::error::UserError;
 use node_api::{SaSelection, redirect as api};
@@ -38,9 +38,20 @@ impl Handle<call::Redirect> for Daemon {
         tracing::info!(?rule, "redirects changed");
         let unanswered = self.confirm_applied(index).await;
         let after = cluster.state();
+        let target =
+            rule.and_then(|it| GatewayId::parse(&it.to)).filter(|it| matches!(it, GatewayId::Name(_)));
+        let is_own_name = target.is_some_and(|name| {
+            let id = Identity::parse(&name.to_string());
+            self.gateway.selected().connections.iter().any(|it| it.local_id == id)
+        });
         let count = move || {
-            let mut done =
-                api::Redirected { redirects: rules(&after), supported: 0, unsupported: 0, unanswered };
+            let mut done = api::Redirected {
+                redirects: rules(&after),
+                supported: 0,
+                unsupported: 0,
+                is_own_name,
+                unanswered,
+            };
             let established = before.records().filter(|record| record.phase == Phase::Established);
             for record in established.filter(|record| after.redirects().rule_for(Some(record)).is_some()) {
                 done.supported += u64::from(record.peer_supports.redirect);

@@ -34,7 +34,15 @@ struct Findings {
 impl Findings {
     fn of<'a>(certificates: impl Iterator<Item = &'a Certificate>, now_s: i64) -> Findings {
         let mut findings = Findings::default();
-        for expiry in certificates.filter_map(|it| Expiry::of(it, now_s, format_time)) {
+        let certificates = Vec::from_iter(certificates);
+        let valid = BTreeSet::from_iter(
+            certificates.iter().filter(|it| it.is_ca && it.is_valid_at(now_s)).map(|it| &it.subject),
+        );
+        for certificate in &certificates {
+            let Some(mut expiry) = Expiry::of(certificate, now_s, format_time) else { continue };
+            if !expiry.is_valid && valid.contains(&certificate.subject) {
+                expiry.text += " (a valid one has the same name; remove the other)";
+            }
             let list = if expiry.is_valid { &mut findings.expiring } else { &mut findings.invalid };
             list.insert(expiry.text);
         }
