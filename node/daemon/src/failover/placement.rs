@@ -125,6 +125,8 @@ struct Nodes {
     eligible: BTreeSet<NodeId>,
     /// Eligible nodes that can accept more segments now.
     ready: BTreeSet<NodeId>,
+    /// Those of them whose disks are not slow, or else all.
+    quick: BTreeSet<NodeId>,
     failed_moves: BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -152,9 +154,11 @@ impl Nodes {
         let eligible: BTreeSet<NodeId> =
             voters().filter(|member| Some(rank(member)) == best).map(|member| member.id).collect();
         let able = |node: &NodeId| view.liveness.is_available(state, *node, LAG_ENTRIES_MAX);
-        let ready = eligible.iter().copied().filter(able).collect();
+        let ready: BTreeSet<NodeId> = eligible.iter().copied().filter(able).collect();
+        let quick =
+            Some(&ready - &view.liveness.slow).filter(|it| !it.is_empty()).unwrap_or_else(|| ready.clone());
         let alive = alive.iter().map(|member| member.id).collect();
-        Nodes { alive, eligible, ready, failed_moves: view.liveness.failed_moves.clone() }
+        Nodes { alive, eligible, ready, quick, failed_moves: view.liveness.failed_moves.clone() }
     }
 
     /// Returns the ready nodes to which moves from `owner` do not fail.
@@ -239,16 +243,17 @@ impl Planner {
         }
     }
 
-    /// Places a silent owner's segments on their standbys, which hold the mirrored state.
+    /// Places a silent owner's segments on their standbys, which hold the mirrored state. A node with a slow disk would
+    /// serve them only after several flushes.
     fn take_over(&mut self, nodes: &Nodes) {
         for at in 0..self.entries.len() {
             let entry = &self.entries[at];
             if entry.owner.is_none_or(|owner| nodes.alive.contains(&owner)) {
                 continue;
             }
-            let standby = entry.grant.standby.filter(|node| nodes.ready.contains(node));
+            let standby = entry.grant.standby.filter(|node| nodes.quick.contains(node));
             let to = standby
-                .or_else(|| self.least_loaded(&nodes.ready))
+                .or_else(|| self.least_loaded(&nodes.quick))
                 .or_else(|| self.least_loaded(&nodes.eligible));
             if let Some(to) = to {
                 self.put(at, to, MoveReason::Silent, Cause::NodeSilent);

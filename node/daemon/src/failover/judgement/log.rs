@@ -67,8 +67,11 @@ impl LogWatch {
             self.flush_rounds = self.writes.rounds.max(remembered);
         }
         let limit = (2 * self.flush_rounds).clamp(SYMPTOM_ROUNDS, STALL_ROUNDS_MAX);
-        Symptoms::DISK.when(self.writes.update(writes, true) >= limit)
-            | Symptoms::SLOW.when(writes.is_some() && self.flush_rounds >= SLOW_ROUNDS)
+        let waited = self.writes.update(writes, true);
+        // The longer limit must not delay the takeover from a disk that gets slow and then stalls.
+        let is_slow = self.flush_rounds >= SLOW_ROUNDS || (SLOW_ROUNDS..limit).contains(&waited);
+        Symptoms::DISK.when(waited >= limit)
+            | Symptoms::SLOW.when(writes.is_some() && is_slow)
             | Symptoms::SOMEWHAT_SLOW.when(self.flush_rounds >= SYMPTOM_ROUNDS)
     }
 }
@@ -96,6 +99,8 @@ mod tests {
             let found =
                 Vec::from_iter((0..1_000).map(|round| watch.check_disk(Some(round / flush_rounds), 0)));
             assert!(found[flush_rounds as usize..].iter().all(|it| *it == expected), "{flush_rounds}");
+            let stalling = (0..=SLOW_ROUNDS).map(|_| watch.check_disk(Some(99), 0)).last();
+            assert!(stalling.is_some_and(|it| it.any(Symptoms::SLOW)), "{flush_rounds}");
             assert!(
                 (0..flush_rounds * 3).any(|_| watch.check_disk(Some(99), 0).any(Symptoms::DISK)),
                 "a stall"

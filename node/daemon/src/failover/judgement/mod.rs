@@ -60,6 +60,8 @@ pub const PATIENCE_MS: u64 = 32_000;
 pub struct Judgement {
     /// The members that were blamed recently, or whose link to the leader fails. They get no segments and no leadership.
     pub suspects: BTreeSet<NodeId>,
+    /// The peers with `Symptoms::SOMEWHAT_SLOW`. A takeover prefers other targets.
+    pub slow: BTreeSet<NodeId>,
     /// The blamed members that run, and whose fault has lasted.
     pub faulty: BTreeMap<NodeId, Fault>,
     /// The node to which the leader should transfer the leadership.
@@ -363,6 +365,7 @@ impl Judge {
         for (&node, peer) in &self.peers {
             let faults = peer.symptoms().only(Symptoms::FAULTS | Symptoms::NO_VOTE);
             judgement.peers.extend((faults != Symptoms::NONE).then_some((node, faults)));
+            judgement.slow.extend(peer.symptoms().any(Symptoms::SOMEWHAT_SLOW).then_some(node));
             let loss = peer.symptoms().only(Symptoms::ANY_LOSS);
             judgement.losses.extend(peer.report(self.round).map(|_| (node, loss)));
         }

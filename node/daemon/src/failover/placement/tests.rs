@@ -474,3 +474,15 @@ fn takeover_leaves_out_a_segment_without_further_epochs() {
     assert_eq!(epochs.len(), cluster.state.segments().owned_by(silent).count() - 1);
     assert!(!epochs.contains(&Epoch::MAX));
 }
+
+#[test]
+fn takeover_passes_over_a_slow_disk_unless_all_are_slow() {
+    let mut cluster = TestCluster::settled(3);
+    let [failed, slow, quick] = cluster.voters[..] else { panic!("three voters") };
+    cluster.silence(failed);
+    for (slow, expected) in [(vec![slow], vec![quick]), (vec![slow, quick], vec![slow, quick])] {
+        cluster.liveness.slow = slow.into_iter().collect();
+        let targets = BTreeSet::from_iter(cluster.plan().takeovers.iter().map(|it| it.to));
+        assert_eq!(targets, BTreeSet::from_iter(expected));
+    }
+}
