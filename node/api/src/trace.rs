@@ -54,5 +54,6 @@ pub enum Cause {
     HostSilent,
     NoRouteBack,
     NoEsp,
+    OtherTunnel,
     SmallPacketsOnly,
 }

@@ -114,8 +114,8 @@ methods! {
     CHECKS_OF = 48, u64 => CheckReport, since 6;
     /// Begins to await the reply to a probe, and reports what the node has seen of it (`commands::trace`).
     TRACE = 49, Json<WatchedProbe> => Json<Sighting>, since 6;
-    /// Names the chain of the node's firewall that would drop the reply to a probe.
-    REPLY_CHAIN = 50, Json<WatchedProbe> => Json<Option<String>>, since 6;
+    /// Names the chain of the node's firewall that would drop a probe, or with `true` its reply.
+    DROPPING_CHAIN = 50, Json<(WatchedProbe, bool)> => Json<Option<String>>, since 6;
 }
 
 impl<Q, A> Method<Q, A> {

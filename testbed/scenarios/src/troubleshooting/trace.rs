@@ -162,7 +162,7 @@ fn site(env: &TestEnv) -> Result {
     tracer.replies(&format!("{BRANCH} {SERVER}"), &["echo reply from", "to test the way to the peer"])?;
     let gateways = Vec::from_iter(cluster.edges().map(|it| cluster.machine(it)));
     with_rules(&gateways, "forward", "policy drop; meta ipsec exists accept", || {
-        tracer.fails(&format!("{host} --from {SERVER}"), "firewall", &["drops such packets"])
+        tracer.fails(&format!("{host} --from {SERVER}"), "firewall", &["drops such packets from a host"])
     })?;
     tracer.fails(&format!("{host}:9"), "port-closed", &[])?;
     with_rules(&[&cluster.client], "input", "meta l4proto icmp drop", || {
@@ -207,6 +207,13 @@ fn modes(env: &TestEnv) -> Result {
             })?;
             let bob = second.only_sa("bob")?.inner()?;
             tracer.replies(&format!("alice {bob}"), &["by another tunnel"])?;
+            with_rules(&[remote], "input", "meta l4proto icmp drop", || {
+                tracer.fails(
+                    &format!("alice {bob}"),
+                    "other-tunnel",
+                    &[&format!("pontoon trace bob {bob} --from")],
+                )
+            })?;
         }
     }
     Ok(())

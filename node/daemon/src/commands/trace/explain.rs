@@ -9,8 +9,10 @@ use ipsec::record::IkeRecord;
 use ipsec::types::Millis;
 use node_api::diagnose::Attempt;
 use node_api::error::UserError;
+use node_api::output::shell_quoted;
 use node_api::trace::Cause;
 use node_config::networks::selector_text;
+use node_control::config::blocking;
 use node_control::{ControlResult, Handle as _, call};
 use node_datapath::trace::{Probe, Reply};
 use node_io::clock::{Clock as _, SystemClock};
@@ -91,7 +93,7 @@ impl Daemon {
         grants.find_map(|it| it.rule).map_or("a rule allows it".to_owned(), |rule| format!("rule {rule}"))
     }
 
-    /// For a host behind the peer. The probe passes no firewall of the node, so the rules are evaluated instead.
+    /// For a host behind the peer. The probe passes no kernel here, so for a given source the rules are evaluated instead.
     pub(super) async fn explain_outward(
         &self,
         plan: &Plan,
@@ -100,28 +102,30 @@ impl Daemon {
     ) -> ControlResult<Option<Failure>> {
         let (probe @ Probe { source, destination, .. }, peer) = (plan.probe, plan.record.path.peer.ip());
         let (node, tun) = (&self.config.name, self.tun());
-        let device = device_towards(&tun, destination, source).await;
+        let inside = self.config.interfaces.as_ref().map(|it| &it.inside.device);
+        // A source that is routed elsewhere may be the result of NAT.
+        let device = device_towards(&tun, destination, source)
+            .await
+            .filter(|it| plan.has_given_source && Some(it) == inside);
         if let Some(device) = &device {
-            for (from, to, packet, what) in [
-                (device, &tun, probe.request(0), "such packets"),
-                (&tun, device, probe.answer(), "the replies"),
-            ] {
-                if let Some(chain) =
-                    find_chain(from, Some(to), packet, *from == tun && device != &tun).await?
-                {
-                    let text = format!("{chain} on {node} drops {what}");
-                    return Ok(Some(Failure {
-                        step: "sent",
-                        cause: Cause::Firewall,
-                        text,
-                        fix: firewall::FIX.to_owned(),
-                    }));
-                }
+            let request = find_chain(device, Some(&tun), probe.request(0), false).await?;
+            if let Some(chain) = request.or(find_chain(&tun, Some(device), probe.answer(), true).await?) {
+                let text = format!(
+                    "by its rules, {chain} on {node} drops such packets from a host on {device}, or the replies"
+                );
+                return Ok(Some(Failure {
+                    step: "sent",
+                    cause: Cause::Firewall,
+                    text,
+                    fix: firewall::FIX.to_owned(),
+                }));
             }
         }
-        let hint =
-            if device.is_some() { "" } else { "; to check the forward chains, give a host with --from" };
-        report.pass("sent", format!("from {source} to {destination}, in ESP to {peer}{hint}"));
+        let untested = if device.is_some() { "NAT" } else { "NAT and firewall" };
+        report.pass(
+            "sent",
+            format!("from {source} to {destination}, in ESP to {peer}; not tested: the source's routes, and the node's {untested}"),
+        );
         if let Some(reply) = seen.reply {
             return Ok(replied(plan, reply, report));
         }
@@ -131,7 +135,7 @@ impl Daemon {
             "that {destination} is up, has a route to {source}, and that its firewall and the peer's admit the probe"
         );
         let age_s = self.esp_age_s(&plan.record);
-        let seen = age_s.map_or("; no ESP has arrived on this child".to_owned(), |it| {
+        let seen = age_s.map_or("; this node knows of no ESP on the child".to_owned(), |it| {
             format!("; the last ESP arrived {it} s ago")
         });
         Ok(Some(if age_s.is_some_and(|it| it <= RECENT_ESP_S) {
@@ -155,10 +159,17 @@ impl Daemon {
         let (node, probe, host) = (&self.config.name, plan.probe, plan.probe.destination);
         let tun = self.tun();
         let Some((forwarder, device)) = &seen.departure else {
-            if let Some(reply @ (Reply::Answer | Reply::Reset)) = seen.reply
-                && device_towards(&tun, probe.source, host).await.is_none()
-            {
-                report.pass("forwarded", format!("to {node} itself"));
+            let device = device_towards(&tun, probe.source, host).await;
+            // A reset for another host comes from this node's firewall.
+            let reply =
+                seen.reply.filter(|it| *it == Reply::Answer || *it == Reply::Reset && device.is_none());
+            if let Some(reply) = reply {
+                let way = if device.is_none() {
+                    format!("to {node} itself")
+                } else {
+                    "by a way that was not seen".to_owned()
+                };
+                report.pass("forwarded", way);
                 return Ok(replied(plan, reply, report));
             }
             return self.not_forwarded(probe, &tun).await.map(Some);
@@ -179,26 +190,35 @@ impl Daemon {
         if let Some(reply) = seen.reply {
             return Ok(replied(plan, reply, report));
         }
-        if Flow::of(&probe.answer()).is_ok_and(|it| !self.worker.directory().carries(&it)) {
-            return Ok(Some(Failure { step: "reply", ..plan::not_routed(probe.source) }));
-        }
-        let chains = self.reply_chains(probe).await;
-        let dropped = chains.first().map(|(at, chain)| {
-            let condition = if at == node { "" } else { " if it returns there" };
+        let chain = self.dropping_chain(probe, true).await;
+        let is_own = chain.as_ref().is_some_and(|(at, _)| at == node);
+        let dropped = chain.map(|(at, chain)| {
+            let condition = if is_own { "" } else { " if it returns there" };
             no_reply(
                 Cause::Firewall,
                 &format!("; {chain} on {at} drops it{condition}"),
                 firewall::FIX.to_owned(),
             )
         });
-        if chains.first().is_some_and(|(at, _)| at == node) {
+        if is_own || is_transit && dropped.is_some() {
             return Ok(dropped);
         }
-        if is_transit || !answers_node(probe, device).await {
-            let also = if is_transit { String::new() } else { format!(", nor to {node}'s own address") };
+        if is_transit {
+            let (state, gateway) = (self.member()?.state(), self.gateway.load().clone());
+            let peer = blocking(move || plan::peer_towards(host, &state, &gateway)).await?;
+            let peer = shell_quoted(peer.as_deref().unwrap_or("PEER"));
+            let fix =
+                format!("continue with: pontoon trace {peer} {} --from {}", target(probe), probe.source);
+            return Ok(Some(no_reply(
+                Cause::OtherTunnel,
+                "; the cause lies in the other tunnel or behind it",
+                fix,
+            )));
+        }
+        if !answers_node(probe, device).await {
             let fix =
                 format!("check that {host} is up, and that its firewall and any on the way admit the probe");
-            return Ok(Some(no_reply(Cause::HostSilent, &also, fix)));
+            return Ok(Some(no_reply(Cause::HostSilent, &format!(", nor to {node}'s own address"), fix)));
         }
         let although = format!(", although the host answers {node}'s own address");
         Ok(dropped.or_else(|| Some(no_reply(Cause::NoRouteBack, &although, self.way_back(plan, device)))))
@@ -238,6 +258,14 @@ impl Daemon {
         if let Some(chain) = find_chain(tun, device, probe.request(0), false).await? {
             return failure(Cause::Firewall, format!("{chain} on {node} drops the probe"), firewall::FIX);
         }
+        // Between two tunnels, the kernel of either owner may forward the probe.
+        if device == Some(tun) {
+            let text = match self.dropping_chain(probe, false).await {
+                Some((at, chain)) => format!("{chain} on {at} drops the probe"),
+                None => "no gateway was seen to forward the probe to the other tunnel; a firewall rule probably drops it".to_owned(),
+            };
+            return failure(Cause::Firewall, text, firewall::FIX);
+        }
         match neighbour {
             Some((link, address, device))
                 if netlink.is_unresolved(link, address).await.map_err(failed)? =>
@@ -259,7 +287,7 @@ impl Daemon {
             None => failure(
                 Cause::HostSilent,
                 format!("{host} is {node} itself, which does not answer"),
-                "check its input rules",
+                "check its input rules; if it translates that port by DNAT, trace the target",
             ),
         }
     }
@@ -306,7 +334,7 @@ fn is_forwarding(tun: &str, host: IpAddr) -> bool {
 
 pub(super) fn dropped(plan: &Plan, reason: DropReason) -> Failure {
     let (Probe { source, destination, .. }, peer) = (plan.probe, plan.record.peer_id.to_string());
-    let show = format!("`pontoon access {}` shows its rules", node_api::output::shell_quoted(&peer));
+    let show = format!("`pontoon access {}` shows its rules", shell_quoted(&peer));
     let (step, cause, text, fix) = match reason {
         DropReason::Access if plan.is_behind_peer => {
             let text = format!("no rule lets {peer} answer {source}");

@@ -18,31 +18,29 @@ pub const FIX: &str = "accept the traffic from and to the TUN device there; rule
      (docs/deploy/firewalls.md)";
 
 impl Daemon {
-    /// Registers the handler that names the chain which would drop the reply to a probe.
-    pub(super) fn serve_reply_chains(&self) {
+    /// Registers the handler that names the chain which would drop a probe from a tunnel, or its reply.
+    pub(super) fn serve_chains(&self) {
         let tun = self.tun();
-        self.serve_documents(
-            method::REPLY_CHAIN,
-            move |(source, destination, ports, token): WatchedProbe, _| {
-                let (tun, probe) = (tun.clone(), Probe { source, destination, ports, token });
-                async move {
-                    let Some(device) = device_towards(&tun, source, destination).await else {
-                        return Ok(None);
-                    };
-                    find_chain(&device, Some(&tun), probe.answer(), true).await
+        self.serve_documents(method::DROPPING_CHAIN, move |(watched, is_reply): (WatchedProbe, bool), _| {
+            let ((source, destination, ports, token), tun) = (watched, tun.clone());
+            let probe = Probe { source, destination, ports, token };
+            async move {
+                match device_towards(&tun, source, destination).await {
+                    Some(device) if is_reply => find_chain(&device, Some(&tun), probe.answer(), true).await,
+                    Some(device) => find_chain(&tun, Some(&device), probe.request(0), false).await,
+                    None => Ok(None),
                 }
-            },
-        );
+            }
+        });
     }
 
-    /// Returns the gateways that would drop the reply to `probe` from our side, each with its chain. This node comes first.
-    pub(super) async fn reply_chains(&self, probe: Probe) -> Vec<(String, String)> {
-        let wanted: WatchedProbe = (probe.source, probe.destination, probe.ports, probe.token);
+    /// Returns a gateway that would drop `probe` or its reply, with its chain. This node comes first.
+    pub(super) async fn dropping_chain(&self, probe: Probe, is_reply: bool) -> Option<(String, String)> {
+        let wanted = ((probe.source, probe.destination, probe.ports, probe.token), is_reply);
         let answers =
-            self.fan_out_documents(self.all_gateways(), method::REPLY_CHAIN, move |_| wanted).await.0;
-        let mut found = Vec::from_iter(answers.into_iter().filter_map(|(node, chain)| Some((node, chain?))));
-        found.sort_by_key(|(node, _)| *node != self.config.name);
-        found
+            self.fan_out_documents(self.all_gateways(), method::DROPPING_CHAIN, move |_| wanted).await.0;
+        let found = answers.into_iter().filter_map(|(node, chain)| Some((node, chain?)));
+        found.min_by_key(|(node, _)| *node != self.config.name)
     }
 
     pub(super) fn tun(&self) -> String {

@@ -127,8 +127,18 @@ impl Daemon {
         } else {
             self.explain_inward(plan, &seen, report).await?
         };
-        if failure.is_some() {
-            return Ok(failure);
+        if let Some(mut failure) = failure {
+            if seen.reply.is_none() && !seen.blind.is_empty() {
+                failure.text += &format!(" ({} did not take part)", seen.blind.join(", "));
+            }
+            if !plan.is_behind_peer
+                && plan.may_be_behind_peer
+                && seen.reply.is_none()
+                && failure.cause != Cause::NoRouteBack
+            {
+                failure.fix += &format!("; if the host is behind the peer, {}", plan::ROUTES_FIX);
+            }
+            return Ok(Some(failure));
         }
         report.0.replied = true;
         self.try_large_packet(plan, seen.mtu, report).await

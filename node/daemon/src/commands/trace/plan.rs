@@ -23,6 +23,9 @@ use super::Failure;
 /// The most peers or selectors in a message.
 const LISTED_MAX: usize = 5;
 
+pub const ROUTES_FIX: &str =
+    "add the network behind the peer to `routes` of the child, or let the peer announce it";
+
 /// The first dynamic port (RFC 6335, 6).
 const DYNAMIC_PORTS: u16 = 49_152;
 
@@ -33,6 +36,10 @@ pub struct Plan {
     /// Otherwise the host is on our side.
     pub is_behind_peer: bool,
     pub probe: Probe,
+    /// The probe's source was not chosen for the administrator.
+    pub has_given_source: bool,
+    /// For a host on our side: the peer's selectors include it too.
+    pub may_be_behind_peer: bool,
 }
 
 /// A tunnel, with the probe that it can carry.
@@ -95,8 +102,8 @@ pub fn find(
         Some((_, plan)) => (plan.record.clone(), Ok(plan)),
         None => {
             let routed = records.iter().flat_map(|it| routes.destinations(state, it.spi));
-            let is_routed = routed.into_iter().any(|it| contains(&it.selector, request.host));
-            (records[0].clone(), Err(without_child(request, &records, gateway, is_routed)))
+            let routed = Vec::from_iter(routed.map(|it| it.selector));
+            (records[0].clone(), Err(without_child(request, &records, gateway, &routed)))
         }
     }))
 }
@@ -115,11 +122,9 @@ fn plan(
     live_children(record).find_map(|child| {
         let routed_part =
             child.remote_ts.iter().flat_map(|it| routed.iter().filter_map(|route| it.intersect(route)));
-        let sources = if is_behind_peer {
-            child.local_ts.clone()
-        } else {
-            routed_part.chain(child.remote_ts.clone()).collect()
-        };
+        let mut sources = if is_behind_peer { child.local_ts.clone() } else { routed_part.collect() };
+        // A site's network stands for its hosts better than the address of a link does.
+        sources.sort_by_key(|it| it.start == it.end);
         let selectors = Selectors::new(&child.local_ts, &child.remote_ts);
         let is_admitted = |probe: &Probe| {
             let inbound = if is_behind_peer { probe.answer() } else { probe.request(0) };
@@ -130,16 +135,25 @@ fn plan(
         let preferred = if is_behind_peer { own } else { &record.inner_addresses };
         let probes = sources.iter().filter_map(|selector| {
             let preferred = preferred.iter().copied().find(|ip| contains(selector, *ip));
-            let source = request.from.or(preferred).or(first_host(selector))?;
+            let source = request.from.or(preferred).or(first_host(selector)).filter(|it| !is_special(it))?;
             let token = new_token();
             let from_port =
                 if selector.any_port() { DYNAMIC_PORTS | (token >> 16) as u16 } else { selector.start_port };
             let probe =
                 Probe { source, destination: host, ports: request.port.map(|to| [from_port, to]), token };
-            (source.is_ipv4() == host.is_ipv4()).then_some(probe)
+            contains(selector, source).then_some(probe).filter(|_| source.is_ipv4() == host.is_ipv4())
         });
         let probe = probes.into_iter().find(is_admitted)?;
-        Some(Plan { record: record.clone(), child: child.clone(), is_behind_peer, probe })
+        let (has_given_source, may_be_behind_peer) =
+            (request.from.is_some(), narrowest(&child.remote_ts, host).is_some());
+        Some(Plan {
+            record: record.clone(),
+            child: child.clone(),
+            is_behind_peer,
+            probe,
+            has_given_source,
+            may_be_behind_peer,
+        })
     })
 }
 
@@ -153,12 +167,12 @@ pub fn no_tunnel(request: &TraceRequest) -> Failure {
     Failure { step: "tunnel", cause: Cause::NoTunnel, text, fix }
 }
 
-/// Explains why no Child SA of `records` carries the probe. The host `is_routed` into one of them.
+/// Explains why no Child SA of `records` carries the probe. `routed` are their destinations.
 fn without_child(
     request: &TraceRequest,
     records: &[&Arc<IkeRecord>],
     gateway: &Gateway,
-    is_routed: bool,
+    routed: &[Selector],
 ) -> Failure {
     let (host, connection) = (request.host, gateway.connection(&records[0].connection));
     let children = Vec::from_iter(records.iter().flat_map(|it| live_children(it)));
@@ -186,23 +200,27 @@ fn without_child(
         children.iter().map(|it| format!("{} with {}", list(&it.local_ts), list(&it.remote_ts))),
     );
     let pairs = if pairs.is_empty() { "no child".to_owned() } else { abridged(&pairs, LISTED_MAX, "; ") };
-    let includes = |side: fn(&ChildRecord) -> &[Selector]| {
-        narrowest(children.iter().flat_map(|it| side(it)), host).is_some()
-    };
-    if !is_routed && includes(|it| &it.remote_ts) && (request.from.is_some() || !includes(|it| &it.local_ts))
-    {
-        return not_routed(host);
+    let ends = Vec::from_iter([host].into_iter().chain(request.from));
+    let of_peer = |ip: &&IpAddr| narrowest(children.iter().flat_map(|it| &it.remote_ts), **ip).is_some();
+    let unrouted = Vec::from_iter(ends.iter().filter(of_peer).map(IpAddr::to_string));
+    if !unrouted.is_empty() && ends.iter().all(|ip| narrowest(routed, *ip).is_none()) {
+        let text = format!(
+            "the peer's selectors include {}, but no route leads there through its tunnel",
+            unrouted.join(" and ")
+        );
+        return failure(Cause::NoRoute, text, ROUTES_FIX);
     }
-    let sources = children.iter().flat_map(|it| if is_routed { &it.local_ts } else { &it.remote_ts });
-    let has_source =
-        request.from.is_some() || sources.filter_map(first_host).any(|it| it.is_ipv4() == host.is_ipv4());
-    let is_included = includes(|it| &it.local_ts) || includes(|it| &it.remote_ts);
-    if is_included && !has_source {
-        let text = format!("they suggest no source for the probe; the tunnel has {pairs}");
-        return failure(Cause::OutsideSelectors, text, "add --from ADDRESS");
+    let is_included = children.iter().any(|it| has_host(&it.local_ts, &it.remote_ts));
+    if is_included && request.from.is_none() {
+        let text = format!("no probe to {host} could be chosen within them; the tunnel has {pairs}");
+        return failure(
+            Cause::OutsideSelectors,
+            text,
+            "give a source with --from, and a port if they name one",
+        );
     }
     let fix = if is_included {
-        "choose a port or a --from that the selectors include"
+        "choose a port or a --from that the selectors and routes include"
     } else if configured.is_empty() {
         "add the host's network to local_ts or remote_ts of a child, on both sides"
     } else {
@@ -215,11 +233,17 @@ fn without_child(
     )
 }
 
-/// For an address within the peer's selectors.
-pub fn not_routed(address: IpAddr) -> Failure {
-    let text = format!("{address} is within the peer's selectors, but is not routed into its tunnel");
-    let fix = "add its network to `routes` of the child, or let the peer announce it".to_owned();
-    Failure { step: "selectors", cause: Cause::NoRoute, text, fix }
+/// Returns the identity of a peer into whose tunnel `host` is routed. Visits all tunnels.
+pub fn peer_towards(host: IpAddr, state: &State, gateway: &Gateway) -> Option<String> {
+    let mut routes = ChildRoutes::default();
+    routes.update(gateway);
+    let ranks = state.records().filter_map(|record| {
+        let routed = routes.destinations(state, record.spi);
+        let rank =
+            routed.iter().filter_map(|it| Some((narrowest([&it.selector], host)?, it.priority))).min()?;
+        Some((rank, record))
+    });
+    ranks.min_by_key(|(rank, _)| *rank).map(|(_, record)| record.peer_id.to_string())
 }
 
 fn live_children(record: &IkeRecord) -> impl Iterator<Item = &ChildRecord> {

@@ -43,6 +43,8 @@ pub struct Seen {
     /// The node and the device through which the probe has left a kernel.
     pub departure: Option<(String, String)>,
     pub reply: Option<Reply>,
+    /// The gateways that have not watched, such as those of an older release.
+    pub blind: Vec<String>,
     /// The largest packet that the tunnel carries.
     pub mtu: usize,
 }
@@ -50,7 +52,7 @@ pub struct Seen {
 impl Daemon {
     /// Registers the handler that begins to await a probe, and reports on it.
     pub fn serve_traces(&self) {
-        self.serve_reply_chains();
+        self.serve_chains();
         let watches = Watches { worker: self.worker.clone(), by_token: Arc::default() };
         self.serve_documents(method::TRACE, move |(source, destination, ports, token): WatchedProbe, _| {
             watches.clone().watch(Probe { source, destination, ports, token })
@@ -67,14 +69,16 @@ impl Daemon {
     ) -> ControlResult<Result<Seen, DropReason>> {
         let watched: WatchedProbe = (probe.source, probe.destination, probe.ports, probe.token);
         let poll = || self.fan_out_documents(self.all_gateways(), method::TRACE, move |_| watched);
-        if let Some(own) = poll().await.1.into_iter().find(|it| it.node == self.config.name) {
-            return Err(UserError::failed("cannot await the reply; nothing was sent").why(own.why));
+        let unanswered = poll().await.1;
+        if let Some(own) = unanswered.iter().find(|it| it.node == self.config.name) {
+            return Err(UserError::failed("cannot await the reply; nothing was sent").why(&own.why));
         }
+        let blind = unanswered.into_iter().map(|it| it.node).collect();
         let mtu = match self.inject(plan, probe, probe.request(len)).await? {
             Ok(mtu) => mtu,
             Err(reason) => return Ok(Err(reason)),
         };
-        let (began, mut seen) = (Instant::now(), Seen { departure: None, reply: None, mtu });
+        let (began, mut seen) = (Instant::now(), Seen { departure: None, reply: None, blind, mtu });
         while seen.reply.is_none() && began.elapsed() < limit {
             tokio::time::sleep(POLL_INTERVAL).await;
             let mut sightings = poll().await.0;
