@@ -6,6 +6,7 @@
 use super::{Cause, Failure};
 use crate::ike::{Context, Endpoint, Event};
 use crate::limits::one_way::{DURATION_MS, SAMPLES};
+use crate::policy::{Child, Connection, Gateway};
 use crate::record::IkeRecord;
 use crate::types::Millis;
 
@@ -51,6 +52,9 @@ impl Endpoint {
         }
         period.is_reported = true;
         let reason = if !is_outbound {
+            if is_redundant(ctx.gateway.connection(&record.connection)?, ctx.gateway) {
+                return None;
+            }
             Cause::NoReply.because("ESP arrives from the peer, but no packet returns to it")
         } else if record.path.encapsulates() {
             Cause::NoEsp.because("the peer is alive, but no ESP in UDP arrives although the gateway sends")
@@ -60,4 +64,18 @@ impl Endpoint {
         };
         Some(Failure::from(reason).of_sa(record).abandoned(record.path.peer))
     }
+}
+
+/// Returns whether the replies to a site's packets may take the tunnel of another connection. Visits all connections.
+fn is_redundant(connection: &Connection, gateway: &Gateway) -> bool {
+    let learns = |child: &Child| child.link.as_ref().is_some_and(|link| link.learn.is_some());
+    let is_alternative = |own: &Child, other: &Child| {
+        let has_same_routes = own.routing.routes == other.routing.routes
+            && (own.routing.routes.is_some() || own.remote_ts == other.remote_ts);
+        learns(own) && learns(other) || has_same_routes && !own.has_dynamic_remote()
+    };
+    let mut others =
+        gateway.connections.iter().filter(|it| it.name != connection.name).flat_map(|it| &it.children);
+    connection.pools.is_empty()
+        && others.any(|other| connection.children.iter().any(|own| is_alternative(own, other)))
 }
