@@ -149,10 +149,15 @@ impl GatewaySource {
                         let bytes = self.files.get(text).map(|bytes| fingerprint(key, bytes.as_bytes()));
                         let content =
                             bytes.as_deref().unwrap_or(if is_url(text) { "fetched" } else { "absent" });
-                        format!("{text:?} <{content}>")
+                        format!("{:?} <{content}>", without_token(text, key))
                     };
                     let names = value.items().iter().filter_map(Located::as_str);
                     flat.push((path, names.map(named).collect::<Vec<_>>().join(", ")));
+                }
+                Value::String(_) | Value::List(_) if name == "url" => {
+                    let urls = value.items().iter().filter_map(Located::as_str);
+                    let hide = |text: String, url: &str| text.replace(url, &without_token(url, key));
+                    flat.push((path, urls.fold(format_value(&value.value), hide)));
                 }
                 other => flat.push((path, format_value(other))),
             }
@@ -200,6 +205,16 @@ fn reordered(old: &[String], new: &[String]) -> Option<[String; 2]> {
             _ => moved.join(", "),
         },
     ))
+}
+
+/// Replaces the query of a URL by its fingerprint.
+fn without_token(text: &str, key: &Secret) -> String {
+    let shown = crate::url::shown(text);
+    if shown == text || !is_url(text) {
+        text.to_owned()
+    } else {
+        format!("{shown}{}", fingerprint(key, text.as_bytes()))
+    }
 }
 
 fn format_value(value: &Value<'_>) -> String {

@@ -24,6 +24,16 @@ pub fn is_url(text: &str) -> bool {
     text.contains("://")
 }
 
+/// Returns a URL for messages. The query of an HTTP URL can hold a token, and is left out.
+pub fn shown(url: &str) -> String {
+    match url.split_once('?') {
+        Some((start, _)) if start.get(..4).is_some_and(|it| it.eq_ignore_ascii_case("http")) => {
+            format!("{start}?…")
+        }
+        _ => url.to_owned(),
+    }
+}
+
 /// Returns the port of a URL if it is not a number up to 65535. The parsers then use the default port.
 pub fn invalid_port(url: &str) -> Option<&str> {
     let server = url.split_once("://")?.1.split(['/', '?', '#']).next()?;

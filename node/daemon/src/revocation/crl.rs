@@ -137,7 +137,12 @@ pub(super) fn activate(shared: &Shared, url: &str, from: &str) {
         row.requests.is_demanded = true;
     }
     let (entries, until) = (list.len() as u64, node_pki::record::format_time(list.next_update));
-    shared.observe.emit(Event::Revocations { authority, entries, until, from: from.to_owned() });
+    shared.observe.emit(Event::Revocations {
+        authority,
+        entries,
+        until,
+        from: node_config::url::shown(from),
+    });
 }
 
 /// Returns whether the node of this rank should download a CRL now. `now_s` is `now` in Unix seconds.

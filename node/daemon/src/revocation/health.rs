@@ -12,7 +12,7 @@ use crypto::certificate::{
 use ipsec::policy::Gateway;
 use node_config::crl_cache::{CachedCrl, CrlCache};
 use node_config::path_rules::{refused_by_cas, tolerated_peers};
-use node_config::url::TEXT_LEN_MAX;
+use node_config::url::{TEXT_LEN_MAX, shown};
 use node_observe::HealthCode;
 use node_pki::record::format_time;
 
@@ -115,7 +115,11 @@ impl Authority<'_> {
 
         let responders = Vec::from_iter(sources.responders(IssuerId::of(self.ca)));
         let describe = |(url, row): &(&String, &Source)| {
-            Some(format!("no OCSP status from {url} for {name}: {}", row.requests.failure.as_ref()?.why))
+            Some(format!(
+                "no OCSP status from {} for {name}: {}",
+                shown(url),
+                row.requests.failure.as_ref()?.why
+            ))
         };
         let mut working = responders.iter().map(|(_, row)| row).filter(|row| row.requests.failure.is_none());
         // A login asks only the responders of its certificate.
@@ -187,10 +191,10 @@ impl Authority<'_> {
             let Some(CachedCrl { list: last, .. }) = &row.cached else {
                 let own = IssuerId::of(self.ca);
                 let is_covered = row.is_covered(url, fresh.filter(|it| it.issuer() == own && !it.is_delta()));
-                return (!is_covered).then(|| format!("no CRL received from {url} for {name}"));
+                return (!is_covered).then(|| format!("no CRL received from {} for {name}", shown(url)));
             };
             let is_needed = signers.contains(&last.issuer()) && !fresh.any(|it| is_substitute(it, last));
-            is_needed.then(|| format!("the CRL of {name} cannot be refreshed from {url}"))
+            is_needed.then(|| format!("the CRL of {name} cannot be refreshed from {}", shown(url)))
         };
         self.urls.iter().filter(|(_, row)| has_failed(row)).filter_map(message).collect()
     }
@@ -237,6 +241,7 @@ fn is_substitute(other: &RevocationList, list: &RevocationList) -> bool {
 fn describe(Unchecked { certificate, sources, .. }: &Unchecked) -> String {
     let [subject, issuer] =
         [&certificate.subject, &certificate.issuer].map(|name| name_text(name).unwrap_or_default());
+    let sources = Vec::from_iter(sources.iter().map(|it| shown(it)));
     let from = if sources.is_empty() { String::new() } else { format!(" from {sources:?}") };
     let text = format!(
         "the certificate {subject:?} of the CA {issuer:?} was accepted without a revocation status{from}"

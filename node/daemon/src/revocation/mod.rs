@@ -266,7 +266,7 @@ impl Updater {
             self.limit_reported_at = Some(Instant::now());
             self.shared.observe.emit(Event::RevocationsFailed {
                 authority: name_text(&issuer.subject).unwrap_or_default(),
-                url: url.to_owned(),
+                url: node_config::url::shown(url),
                 why: format!(
                     "the limit of {POINTS_MAX} URLs of this kind, or of CAs for this one, is reached"
                 ),

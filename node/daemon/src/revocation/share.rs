@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use ipsec::policy::Gateway;
 use node_config::crl_cache::{CachedCrl, CrlCache, StoreOutcome, local_time_s};
+use node_config::url::shown;
 use raft::state::NodeId;
 use raft::transport::LinkError;
 use tokio::time::Instant;
@@ -106,7 +107,9 @@ pub async fn sync_from(
                 Ok(StoreOutcome::New) => changed.push(info.url.clone()),
                 Ok(StoreOutcome::Same) => {}
                 // The other node may currently have a different configuration.
-                Err(why) => tracing::debug!(%node, url = info.url, why, "cannot copy CRL from another node"),
+                Err(why) => {
+                    tracing::debug!(%node, url = shown(&info.url), why, "cannot copy CRL from another node")
+                }
             }
         }
         let same = cache.get(&info.url).is_some_and(|cached| cached.hash[..] == info.hash);
@@ -119,7 +122,7 @@ pub async fn sync_from(
 }
 
 async fn pull(rpc: &Rpc, node: NodeId, info: &CrlInfo) -> Result<Vec<u8>, LinkError> {
-    let failed = |why: &str| Err(LinkError::Failed(format!("the CRL from {} {why}", info.url)));
+    let failed = |why: &str| Err(LinkError::Failed(format!("the CRL from {} {why}", shown(&info.url))));
     let Some(len) = usize::try_from(info.len).ok().filter(|len| *len <= LIMITS.octets) else {
         return failed("is too large");
     };

@@ -274,7 +274,12 @@ impl Source {
             self.requests.reported_at = Some(now);
             let again_s = self.requests.next.duration_since(now).as_secs_f64().round() as u64;
             let authority = self.of.authority.clone();
-            observe.emit(Event::RevocationsFailed { authority, url: url.to_owned(), why, again_s });
+            observe.emit(Event::RevocationsFailed {
+                authority,
+                url: node_config::url::shown(url),
+                why,
+                again_s,
+            });
         }
     }
 }

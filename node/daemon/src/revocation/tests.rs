@@ -191,7 +191,11 @@ async fn one_node_fetches_crl_for_cluster() {
     for (place, (_, observe)) in nodes.iter().enumerate() {
         let mut emitted = events(observe);
         emitted.retain(|event| event.starts_with("config "));
-        let from = if place == 0 { format!("from={url}") } else { "from=edge-".to_owned() };
+        let from = if place == 0 {
+            format!("from=\"{}?…\"", url.split_once('?').unwrap().0)
+        } else {
+            "from=edge-".to_owned()
+        };
         assert!(
             emitted.len() == 1 && emitted[0].starts_with("config revocations authority=corp entries=1 "),
             "{emitted:?}"

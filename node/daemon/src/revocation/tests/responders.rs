@@ -64,7 +64,9 @@ async fn failure_is_reported_only_while_the_ca_has_no_other_source() {
     let (broken, _) = server(ok_response(b"<html>"), false).await;
     let mut updater = asking(&[&root], &[CLOSED_PORT, &broken]);
     let health = updater.health_after_question(&root).await;
-    assert!([UNAVAILABLE, "revocations-missing", CLOSED_PORT, &broken].iter().all(|it| health.contains(it)));
+    let (shown, query) = broken.split_once('?').unwrap();
+    assert!(!health.contains(query), "{health}");
+    assert!([UNAVAILABLE, "revocations-missing", CLOSED_PORT, shown].iter().all(|it| health.contains(it)));
     updater.reconfigure(true);
     assert_eq!(updater.health(), health, "a new configuration");
 
