@@ -149,13 +149,14 @@ impl Provenance {
         }
     }
 
-    /// The entries of a chain that has only left with its connections stay, because those can return.
+    /// The entries of a chain that has only left with its connections stay, because those can return, until a predecessor is in force.
     fn forget_replaced(&mut self, before: &Chains, after: &Chains) {
         let in_force = BTreeSet::from_iter(after.values().map(|it| fingerprint(it)));
         let replaced =
             before.iter().filter(|(name, _)| after.contains_key(*name)).map(|(_, it)| fingerprint(it));
         let replaced = BTreeSet::from_iter(replaced.filter(|it| !in_force.contains(it)));
-        self.0.retain(|it| !replaced.contains(&it.in_force));
+        let is_overruled = |it: &Entry| in_force.contains(&it.chain) && !in_force.contains(&it.in_force);
+        self.0.retain(|it| !replaced.contains(&it.in_force) && !is_overruled(it));
     }
 
     fn stored_in(source: &GatewaySource) -> Provenance {
@@ -201,7 +202,7 @@ impl GatewaySource {
         record.store_in(self);
     }
 
-    fn chains(&self) -> Chains {
+    pub(crate) fn chains(&self) -> Chains {
         let (model, mut found) = (Table::parse(&self.toml).0, Chains::new());
         for ([file, _], connections) in credential_files(&model) {
             let Some(chain) = self.files.get(file).and_then(chain_of) else { continue };

@@ -65,16 +65,19 @@ impl GatewaySource {
             let mut rivals = of(&|it| connections.contains(it));
             let has_same_name = !rivals.is_empty();
             let gives_way = |chain: &[Certificate]| gives_way(applied, chain, has_same_name);
-            // The connection is new or returns. A file that also has the successor is not outdated.
+            // The connection is new or returns. A file that also has the successor, or a later one, is not outdated.
             if !has_same_name
                 && !candidates.iter().any(|(chain, ..)| gives_way(chain))
                 && in_force.iter().all(|(chain, ..)| chain != applied)
                 && record.is_superseded(applied)
+                && chains.iter().all(|(_, it, _)| record.supersedes(it, applied) != Some(true))
             {
                 let lost = || misfit(chain_file, UserError::usage("no stored revision has that renewal"));
                 let (chain, [file, key]) = stored_successor(history, &record, applied).ok_or_else(lost)?;
                 successor = (chain, file, key, Vec::new());
-                candidates.extend(chains.iter().all(|(_, it, _)| *it != successor.0).then_some(&successor));
+                candidates.extend(
+                    chains.iter().all(|(_, it, _)| !is_later(it, &successor.0)).then_some(&successor),
+                );
             }
             if !has_same_name {
                 rivals.extend(candidates.iter().filter(|(chain, ..)| gives_way(chain)));
@@ -104,6 +107,26 @@ impl GatewaySource {
             kept.push((*chain_file).to_owned());
         }
         Ok(kept)
+    }
+
+    /// Returns the files whose certificate has been superseded, and would be in force again. The arguments are those of
+    /// `Provenance::of`.
+    pub fn returning_certificates(
+        &self,
+        history: &[GatewaySource],
+        dropped_before_s: Option<i64>,
+    ) -> Vec<String> {
+        let record = Provenance::of(history, dropped_before_s);
+        let in_force = history.first().map(GatewaySource::chains).unwrap_or_default();
+        let returns = |chain: Vec<Certificate>| {
+            record.is_superseded(&chain) && in_force.values().all(|it| *it != chain)
+        };
+        let model = Table::parse(&self.toml).0;
+        let files = credential_files(&model).into_keys().map(|[chain, _]| chain);
+        files
+            .filter(|it| self.files.get(*it).and_then(chain_of).is_some_and(returns))
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Returns a validated copy in which `chain` and `key`, both in PEM, replace the files of the connections whose
@@ -364,6 +387,10 @@ mod tests {
 
         let error = old.clone().keep_renewed(from_ref(&without), None).unwrap_err();
         assert!(error.to_string().contains("no stored revision"), "{error}");
+        assert_eq!(old.returning_certificates(from_ref(&without), None), ["gw.pem"]);
+        let mut accepted = old.clone();
+        accepted.note_provenance(from_ref(&without), None, false);
+        assert_eq!(accepted, old, "a certificate that was asked for is no longer superseded");
         for (history, connections) in [([without, renewed.clone()], &[a, b][..]), ([only_a, renewed], &[b])] {
             let mut applied = GatewaySource { toml: stored(connections, "").toml, ..old.clone() };
             assert_eq!(applied.keep_renewed(&history, None).unwrap(), ["gw.pem"]);

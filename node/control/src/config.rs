@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::backend::{Backend, ControlResult};
 use super::radius_restrictions::{self, Support};
 use super::wire::ExportContent;
-use crate::outdated::{gains, keep_renewed, kept_notice, undone, with_provenance};
+use crate::outdated::{Renewed, gains, keep_renewed, undone, with_provenance};
 use crate::{Handle, call};
 
 pub use crate::outdated::discards_settings;
@@ -152,14 +152,14 @@ impl<B: ConfigStore> Handle<call::ConfigShow> for B {
 
 impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
     async fn handle(&self, call: call::ConfigDiff) -> ControlResult<api::ConfigDiff> {
-        let (source, kept) = as_applied(self, call.source.into(), !call.exact).await?;
+        let (source, renewed) = as_applied(self, call.source.into(), !call.exact).await?;
         let Change { previous, changes, gateway, crls, .. } =
             Change::new(self, source, CrlRemoval::Allowed).await?;
         let api::ConfigPreview { impact, mut conflicts, mut notices } =
             self.config_preview(gateway.clone()).await?;
         conflicts.extend(crls.conflicts);
         notices.extend(crls.notices);
-        notices.extend(kept.iter().map(kept_notice));
+        notices.extend(renewed.notices());
         let access = self.access_changes(gateway).await?;
         Ok(api::ConfigDiff {
             access,
@@ -168,7 +168,7 @@ impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
             impact: Some(impact),
             conflicts,
             notices,
-            older_certificates: kept,
+            older_certificates: renewed.kept,
         })
     }
 }
@@ -178,8 +178,8 @@ impl<B: ConfigStore> Handle<call::ConfigApply> for B {
         let call::ConfigApply { source, comment, if_revision, exact, is_file } = call;
         let caught_up = self.catch_up().await;
         let compared = self.config_source(None).map_or(0, |it| it.about.revision);
-        let (mut source, kept) = as_applied(self, source.into(), !exact).await?;
-        let mut notices = Vec::from_iter(kept.iter().map(kept_notice));
+        let (mut source, renewed) = as_applied(self, source.into(), !exact).await?;
+        let mut notices = renewed.notices();
         let change = Change::new(self, source.clone(), CrlRemoval::Allowed).await?;
         caught_up?;
         radius_restrictions::unmark_if_unused(&mut source, &change.gateway);
@@ -212,16 +212,8 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
         // Only the undo of the last change asks for the certificate that it has replaced.
         let checked = self.config_source(None)?.about.revision;
         let is_undo = checked <= revision.saturating_add(1);
-        let (source, mut notices) = if exact {
-            (source, Vec::new())
-        } else if is_undo {
-            let older = keep_renewed(self, source.clone()).await.map(|(_, older)| older).unwrap_or_default();
-            let notice = |file| format!("this brings back {file}, which revision {checked} had renewed");
-            (source, Vec::from_iter(older.iter().map(notice)))
-        } else {
-            let (source, kept) = keep_renewed(self, source).await?;
-            (source, Vec::from_iter(kept.iter().map(kept_notice)))
-        };
+        let (source, renewed) = keep_renewed(self, source, !is_undo && !exact).await?;
+        let mut notices = renewed.notices();
         let change = Change::new(self, source.clone(), CrlRemoval::Refused).await?;
         let source = with_provenance(self, source, false).await?;
         let sets_key = |it: &api::ConfigChange| {
@@ -238,15 +230,15 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
     }
 }
 
-/// Returns `source` as `apply` stores it, and the certificates' files that have given way.
+/// Returns `source` as `apply` stores it, and what has become of its renewed certificates.
 async fn as_applied<B: ConfigStore>(
     backend: &B,
     source: GatewaySource,
     may_be_outdated: bool,
-) -> ControlResult<(GatewaySource, Vec<String>)> {
+) -> ControlResult<(GatewaySource, Renewed)> {
     let mut source = with_path_rules(backend, source);
     radius_restrictions::mark(&mut source);
-    if may_be_outdated { keep_renewed(backend, source).await } else { Ok((source, Vec::new())) }
+    keep_renewed(backend, source, may_be_outdated).await
 }
 
 /// Marks `source` for the rules of RFC 5280, unless it has the text of a lenient revision in force. Then the client

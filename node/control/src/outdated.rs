@@ -35,29 +35,47 @@ pub(crate) fn gains(changes: &[AccessChange]) -> Option<String> {
     (!parts.is_empty()).then(|| format!("this widens the access of {}", abridged(&parts, LISTED_MAX, "; ")))
 }
 
-pub(crate) fn kept_notice(file: &String) -> String {
+fn kept_notice(file: &String) -> String {
     format!(
         "{file} is older than the certificate in force, which stays; to install {file} anyway, give `apply` or `rollback` the \
          option `--accept-risk older-certificate`"
     )
 }
 
-/// Returns `source` with the certificates in force in place of those that they have renewed, and the files of those.
+/// What has become of the renewed certificates in a source.
+#[derive(Default)]
+pub(crate) struct Renewed {
+    /// The files that have given way.
+    pub kept: Vec<String>,
+    returning: Vec<String>,
+}
+
+impl Renewed {
+    pub fn notices(&self) -> Vec<String> {
+        let returning =
+            self.returning.iter().map(|file| format!("this brings back {file}, which had been renewed"));
+        self.kept.iter().map(kept_notice).chain(returning).collect()
+    }
+}
+
+/// If it `keeps`, returns `source` with the certificates in force in place of those that they have renewed.
 pub(crate) async fn keep_renewed<B: ConfigStore>(
     backend: &B,
     mut source: GatewaySource,
-) -> ControlResult<(GatewaySource, Vec<String>)> {
-    let Ok(current) = backend.config_source(None) else { return Ok((source, Vec::new())) };
+    keeps: bool,
+) -> ControlResult<(GatewaySource, Renewed)> {
+    let Ok(current) = backend.config_source(None) else { return Ok((source, Renewed::default())) };
     let is_stored = |(name, content)| {
         source.toml == current.source.toml && current.source.files.get(name) == Some(content)
     };
     if source.named_files().all(is_stored) {
-        return Ok((source, Vec::new()));
+        return Ok((source, Renewed::default()));
     }
     let (history, dropped_before_s) = history(backend);
     blocking(move || {
-        let kept = source.keep_renewed(&history, dropped_before_s)?;
-        Ok((source, kept))
+        let kept = if keeps { source.keep_renewed(&history, dropped_before_s)? } else { Vec::new() };
+        let returning = source.returning_certificates(&history, dropped_before_s);
+        Ok((source, Renewed { kept, returning }))
     })
     .await?
 }

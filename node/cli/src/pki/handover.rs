@@ -64,7 +64,7 @@ pub fn around_apply<T>(
     context: &Context,
     apply: impl FnOnce() -> Result<T, UserError>,
 ) -> Result<T, UserError> {
-    dirs.others.iter().for_each(|dir| exchange_or_warn(dir, context));
+    dirs.others.iter().for_each(|dir| _ = exchange_or_warn(dir, context));
     let Some(issuer) = dirs.issuer else { return apply() };
     let dir = dirs.of_key;
     let has_records = dir.as_ref().is_some_and(|dir| files::exists(&dir.join(RECORDS)));
@@ -106,16 +106,16 @@ pub fn around_apply<T>(
     result
 }
 
-/// Exchanges the records with the usual directories, in which an earlier release may have left some.
-pub fn exchange_with_defaults(context: &Context) {
+/// Exchanges the records with the usual directories, in which an earlier release may have left some. Returns false
+/// if it has warned of an error.
+pub fn exchange_with_defaults(context: &Context) -> bool {
     let of_setup = Path::new(node_toml::DEFAULT_PATH).with_file_name(DEFAULT_DIR);
     let dirs = [Path::new(DEFAULT_DIR), &of_setup].into_iter().filter_map(|dir| dir.canonicalize().ok());
-    for dir in BTreeSet::from_iter(dirs).iter().filter(|dir| Directory::has_ca(dir)) {
-        exchange_or_warn(dir, context);
-    }
+    let dirs = BTreeSet::from_iter(dirs.filter(|dir| Directory::has_ca(dir)));
+    dirs.iter().filter(|dir| !exchange_or_warn(dir, context)).count() == 0
 }
 
-fn exchange_or_warn(dir: &Path, context: &Context) {
+fn exchange_or_warn(dir: &Path, context: &Context) -> bool {
     // A daemon of an older release does not know the call.
     if let Some(error) = exchange_if_shared(dir, context).err().filter(|it| !is_unknown_request(it)) {
         context.out.warn(&format!(
@@ -123,7 +123,9 @@ fn exchange_or_warn(dir: &Path, context: &Context) {
             dir.display(),
             error.what
         ));
+        return false;
     }
+    true
 }
 
 fn exchange_if_shared(dir: &Path, context: &Context) -> Result<(), UserError> {

@@ -92,9 +92,7 @@ pub struct UpdateArgs {
 
 pub fn execute(command: UserCommand, context: &Context) -> Result<Exit, UserError> {
     let revokes = matches!(command, UserCommand::Disable(_) | UserCommand::Remove(_));
-    if revokes {
-        crate::pki::handover::exchange_with_defaults(context);
-    }
+    let has_exchanged = revokes && crate::pki::handover::exchange_with_defaults(context);
     let changed = match command {
         UserCommand::Add(change) => {
             if let Some(warning) = name_warning(&change.user.name) {
@@ -125,7 +123,7 @@ pub fn execute(command: UserCommand, context: &Context) -> Result<Exit, UserErro
         UserCommand::List => return list(context),
     };
     // The directory keeps the new revocations for a cluster that is restored from a backup.
-    if revokes {
+    if has_exchanged {
         crate::pki::handover::exchange_with_defaults(context);
     }
     let awaited = awaited(&changed.unanswered, changed.action != UserAction::Add);

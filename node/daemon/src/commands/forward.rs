@@ -21,8 +21,9 @@ use crate::proto::{ForwardRequest, ForwardResponse};
 /// By default, the CLI times out earlier; the command keeps running.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The most commands of other nodes that run at once. They outlive their callers, and must leave room for other requests.
-const FORWARDED_MAX: usize = 128;
+/// The most `initiate` commands of other nodes that run at once. They wait for a peer, outlive their callers, and must leave room for
+/// other requests.
+const INITIATES_MAX: usize = 128;
 
 impl Daemon {
     /// Executes a command on `owner`.
@@ -42,12 +43,14 @@ impl Daemon {
 
     /// Registers the handler for commands forwarded by other nodes.
     pub fn serve_forwarded(self: &Arc<Self>) {
-        let (daemon, slots) = (Arc::downgrade(self), Arc::new(Semaphore::new(FORWARDED_MAX)));
+        let (daemon, slots) = (Arc::downgrade(self), Arc::new(Semaphore::new(INITIATES_MAX)));
         self.rpc.register(method::COMMAND, move |_, request: ForwardRequest| {
-            let (daemon, slot) = (daemon.clone(), slots.clone().try_acquire_owned());
+            let (daemon, slots) = (daemon.clone(), slots.clone());
             async move {
-                let answer = match (serde_json::from_slice(&request.call), daemon.upgrade()) {
-                    _ if slot.is_err() => {
+                let call = serde_json::from_slice(&request.call);
+                let slot = matches!(call, Ok(Call::Initiate { .. })).then(|| slots.try_acquire());
+                let answer = match (call, daemon.upgrade()) {
+                    _ if matches!(slot, Some(Err(_))) => {
                         Err(UserError::failed("the owning node runs too many commands")
                             .hint("try again later"))
                     }

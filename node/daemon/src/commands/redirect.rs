@@ -41,7 +41,7 @@ impl Handle<call::Redirect> for Daemon {
         let target =
             rule.and_then(|it| GatewayId::parse(&it.to)).filter(|it| matches!(it, GatewayId::Name(_)));
         let is_own_name = target.is_some_and(|name| {
-            let id = Identity::parse(&name.to_string());
+            let id = Identity::parse(&name.to_string().trim_end_matches('.').to_ascii_lowercase());
             self.gateway.selected().connections.iter().any(|it| it.local_id == id)
         });
         let count = move || {

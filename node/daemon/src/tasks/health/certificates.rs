@@ -40,7 +40,7 @@ impl Findings {
         );
         for certificate in &certificates {
             let Some(mut expiry) = Expiry::of(certificate, now_s, format_time) else { continue };
-            if !expiry.is_valid && valid.contains(&certificate.subject) {
+            if certificate.valid.1 < now_s && valid.contains(&certificate.subject) {
                 expiry.text += " (a valid one has the same name; remove the other)";
             }
             let list = if expiry.is_valid { &mut findings.expiring } else { &mut findings.invalid };
