@@ -32,7 +32,7 @@ pub struct Trace {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Step {
-    /// `tunnel`, `selectors`, `access`, `forwarded`, `sent`, `reply` or `size`.
+    /// `tunnel`, `selectors`, `access`, `forwarded`, `sent`, `reply`, `return` or `size`.
     pub step: String,
     pub ok: bool,
     pub text: String,

@@ -171,7 +171,12 @@ impl Directory {
 
     /// Returns whether any SA of the cluster admits the packets of `flow`.
     pub fn carries(&self, flow: &Flow) -> bool {
-        self.read().segment(flow, true).is_some()
+        self.carrier(flow).is_some()
+    }
+
+    /// Returns the segment of that SA.
+    pub fn carrier(&self, flow: &Flow) -> Option<Segment> {
+        self.read().segment(flow, true)
     }
 
     /// Returns the SPIs of all IKE SAs in the directory.

@@ -54,7 +54,7 @@ impl TunnelRoutes {
     }
 
     /// Returns true if a packet from `source` can have come out of a tunnel. Without routes, any packet can.
-    pub(super) fn may_lead_to(&self, source: IpAddr) -> bool {
+    pub fn may_lead_to(&self, source: IpAddr) -> bool {
         self.0.is_empty() || self.contains(source)
     }
 }

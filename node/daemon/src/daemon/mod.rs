@@ -75,6 +75,8 @@ pub struct Daemon {
     pub(crate) unrecorded: revocation::unrecorded::Remembered,
     /// When the recent traces of this node's tunnels began.
     pub(crate) recent_traces: parking_lot::Mutex<Vec<std::time::Instant>>,
+    /// The destinations that the kernel routes into the TUN, on a gateway.
+    pub tunnel_routes: std::sync::OnceLock<watch::Receiver<node_datapath::transit::TunnelRoutes>>,
     pub(crate) audit: Auditor,
     steering_up: Arc<AtomicBool>,
     /// Has a receiver while the steering task runs.
@@ -152,6 +154,7 @@ async fn run_daemon(
         audit: Auditor::new(&config.data_dir),
         api_certificates: Default::default(),
         recent_traces: Default::default(),
+        tunnel_routes: Default::default(),
         unrecorded: Default::default(),
         node: Node::new(
             config,
@@ -320,6 +323,7 @@ impl Daemon {
                 SnatContext { config, member: member(), rpc, worker: worker(), monitor, observe: observe() };
             self.spawn("snat", self.snat.start(context));
         }
+        _ = self.tunnel_routes.set(route_manager.tunnel_routes());
         let context = SteeringContext {
             monitor: self.peer_monitor.clone(),
             snat: self.snat.clone(),

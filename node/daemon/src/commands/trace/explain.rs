@@ -5,11 +5,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use ipsec::esp::{DropReason, Flow};
+use ipsec::policy::Selector;
 use ipsec::record::IkeRecord;
-use ipsec::types::Millis;
+use ipsec::types::{Millis, Segment};
 use node_api::diagnose::Attempt;
 use node_api::error::UserError;
 use node_api::output::shell_quoted;
+use node_api::text::abridged;
 use node_api::trace::Cause;
 use node_config::networks::selector_text;
 use node_control::config::blocking;
@@ -30,6 +32,9 @@ use crate::daemon::Daemon;
 
 /// ESP that has arrived this recently shows that the way from the peer works.
 const RECENT_ESP_S: u64 = 10;
+
+/// The most networks of a pool in a remedy.
+const NETWORKS_MAX: usize = 12;
 
 /// The errors with which a Child SA is refused (RFC 7296, 2.21.3 and 3.10.1).
 const CHILD_ERRORS: [&str; 6] = [
@@ -204,16 +209,13 @@ impl Daemon {
             return Ok(dropped);
         }
         if is_transit {
-            let (state, gateway) = (self.member()?.state(), self.gateway.load().clone());
-            let peer = blocking(move || plan::peer_towards(host, &state, &gateway)).await?;
-            let peer = shell_quoted(peer.as_deref().unwrap_or("PEER"));
+            let peer = self
+                .peer_for(&probe.request(0))
+                .await?
+                .map_or("PEER".to_owned(), |(_, it)| shell_quoted(&it));
             let fix =
                 format!("continue with: pontoon trace {peer} {} --from {}", target(probe), probe.source);
-            return Ok(Some(no_reply(
-                Cause::OtherTunnel,
-                "; the cause lies in the other tunnel or behind it",
-                fix,
-            )));
+            return Ok(Some(no_reply(Cause::OtherTunnel, " from the other tunnel", fix)));
         }
         if !answers_node(probe, device).await {
             let fix =
@@ -222,6 +224,37 @@ impl Daemon {
         }
         let although = format!(", although the host answers {node}'s own address");
         Ok(dropped.or_else(|| Some(no_reply(Cause::NoRouteBack, &although, self.way_back(plan, device)))))
+    }
+
+    /// The reply to a probe is consumed early. This predicts the rest of its way to the peer.
+    pub(super) async fn check_way_back(&self, plan: &Plan, seen: &Seen) -> ControlResult<Option<Failure>> {
+        let (probe, step) = (plan.probe, "return");
+        let is_transit = seen.departure.as_ref().is_some_and(|(_, device)| *device == self.tun());
+        if is_transit && let Some((at, chain)) = self.dropping_chain(probe, true).await {
+            let text = format!("by its rules, {chain} on {at} drops such replies");
+            return Ok(Some(Failure { step, cause: Cause::Firewall, text, fix: firewall::FIX.to_owned() }));
+        }
+        let other = self.peer_for(&probe.answer()).await?;
+        let other = other.filter(|(segment, peer)| {
+            *segment != plan.record.segment() && *peer != plan.record.peer_id.to_string()
+        });
+        Ok(other.map(|(_, peer)| Failure {
+            step,
+            cause: Cause::OtherTunnel,
+            text: format!("packets to {} take the tunnel of {peer}", probe.source),
+            fix: "nothing, if both tunnels lead to one site; otherwise give the two peers different networks"
+                .to_owned(),
+        }))
+    }
+
+    /// Returns the segment and the peer of the tunnel that carries `packet`.
+    async fn peer_for(&self, packet: &[u8]) -> ControlResult<Option<(Segment, String)>> {
+        let found = Flow::of(packet)
+            .ok()
+            .and_then(|it| Some((it.destination, self.worker.directory().carrier(&it)?)));
+        let Some((host, segment)) = found else { return Ok(None) };
+        let (state, gateway) = (self.member()?.state(), self.gateway.load().clone());
+        blocking(move || Some((segment, plan::peer_towards(host, segment, &state, &gateway)?))).await
     }
 
     async fn not_forwarded(&self, probe: Probe, tun: &str) -> ControlResult<Failure> {
@@ -301,22 +334,25 @@ impl Daemon {
         if is_masqueraded || block.is_some_and(|block| addresses.any(|it| it.ip == block.address)) {
             return "let the host's firewall admit the address to which snat translates, and route that address to the gateways".to_owned();
         }
-        let pool = gateway
-            .pools
-            .iter()
-            .flat_map(|it| &it.addresses)
-            .find(|it| it.contains(source))
-            .map(ToString::to_string);
-        let selector =
-            plan.child.remote_ts.iter().find(|it| plan::contains(it, source) && !it.start.is_unspecified());
-        let network =
-            pool.or(selector.map(|it| selector_text(&ipsec::policy::Selector::addresses(it.start, it.end))));
-        let via = self.inside_addresses().into_iter().find(|it| it.is_ipv4() == source.is_ipv4());
-        format!(
-            "add a route to {} via {}, on that host or its router; or let its firewall admit that network",
-            network.unwrap_or(source.to_string()),
-            via.map_or("the gateways".to_owned(), |it| it.to_string())
-        )
+        let pool = gateway.pools.iter().find(|pool| pool.addresses.iter().any(|it| it.contains(source)));
+        let Selector { start, end, .. } = plan.source_network;
+        let networks = pool.map_or(selector_text(&Selector::addresses(start, end)), |pool| {
+            let of_family = pool.addresses.iter().filter(|it| it.address.is_ipv4() == source.is_ipv4());
+            abridged(&Vec::from_iter(of_family.map(ToString::to_string)), NETWORKS_MAX, ", ")
+        });
+        let [is_outside, is_inside] = [0, 1].map(|side| {
+            self.config.interfaces.iter().any(|it| [&it.outside, &it.inside][side].device == device)
+        });
+        let service =
+            self.inside_addresses().into_iter().find(|it| is_inside && it.is_ipv4() == source.is_ipv4());
+        let via = service.map_or(format!("a gateway's address on {device}"), |it| it.to_string());
+        let route = format!(
+            "add a route to {networks} via {via}, on that host or its router; or let its firewall admit that network"
+        );
+        if is_outside && pool.is_some() {
+            return format!("for a host on the Internet, set `snat` on the pool; for another, {route}");
+        }
+        route
     }
 
     /// Returns the seconds since the last ESP packet of the peer, if this node has received one on a current Child SA.

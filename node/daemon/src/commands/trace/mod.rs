@@ -29,6 +29,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The wait for the probes that follow the first one.
 const FURTHER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The most large probes, of which each can lower the MTU.
+const SIZE_ATTEMPTS_MAX: usize = 5;
+
 /// The most traces that the tunnels of one node have in `RATE_PERIOD`.
 const TRACES_MAX: usize = 30;
 const RATE_PERIOD: Duration = Duration::from_secs(60);
@@ -66,13 +69,13 @@ impl Daemon {
         may_forward: bool,
     ) -> ControlResult<Trace> {
         plan::check(&request)?;
-        let (cluster, gateway, own) = (self.member()?, self.gateway.load().clone(), self.own_sources());
+        let (cluster, gateway, own) = (self.member()?, self.gateway.load().clone(), self.our_side());
         let (state, wanted) = (cluster.state(), request.clone());
         let found = blocking(move || plan::find(&wanted, &state, &gateway, &own)).await??;
         let Some((record, plan)) = found else {
             return Ok(Report::default().ending_in(plan::no_tunnel(&request)));
         };
-        if record.inner_addresses.is_empty() && !admits_site {
+        if plan::is_site(&record) && !admits_site {
             return Err(UserError::usage(IS_SITE).hint("the call trace_site"));
         }
         if self.mailboxes.get(record.segment()).is_none() {
@@ -141,6 +144,11 @@ impl Daemon {
             return Ok(Some(failure));
         }
         report.0.replied = true;
+        if !plan.is_behind_peer
+            && let Some(failure) = self.check_way_back(plan, &seen).await?
+        {
+            return Ok(Some(failure));
+        }
         self.try_large_packet(plan, seen.mtu, report).await
     }
 
@@ -148,28 +156,41 @@ impl Daemon {
     async fn try_large_packet(
         &self,
         plan: &Plan,
-        mtu: usize,
+        mut mtu: usize,
         report: &mut Report,
     ) -> ControlResult<Option<Failure>> {
         let echo = async |len| {
             let probe = Probe { ports: None, token: plan::new_token(), ..plan.probe };
             let seen: Result<_, DropReason> = self.send_probe(plan, probe, len, FURTHER_TIMEOUT).await?;
-            ControlResult::Ok(seen.ok().and_then(|it| it.reply))
+            ControlResult::Ok(seen.ok().and_then(|it| Some((it.reply?, it.mtu))))
         };
-        // The second attempt tells the size from chance.
-        for _ in 0..2 {
-            let text = match echo(mtu).await? {
+        // A second attempt with the same size tells it from chance.
+        let mut failed = Vec::new();
+        while failed.len() < SIZE_ATTEMPTS_MAX && failed.iter().filter(|it| **it == mtu).count() < 2 {
+            let text = match echo(mtu).await?.map(|(reply, _)| reply) {
                 Some(Reply::Answer) if plan.is_behind_peer => format!("{mtu} bytes pass too"),
                 // A packet to the peer would count as its activity.
                 Some(Reply::Answer) => format!(
                     "{mtu} bytes pass too between {} and the host; to test the way to the peer, trace {}",
-                    self.config.name, plan.probe.source
+                    self.config.name,
+                    if plan::is_site(&plan.record) {
+                        "a host behind it".to_owned()
+                    } else {
+                        plan.probe.source.to_string()
+                    }
                 ),
                 Some(Reply::Error { from, kind, code }) if explain::is_too_big(from, kind, code) => {
                     format!("{from} reports that {mtu} bytes are too many, and senders adapt")
                 }
-                _ if echo(0).await? == Some(Reply::Answer) => continue,
-                _ => return Ok(None),
+                _ => {
+                    // An ICMP error about the ESP packet may have lowered the tunnel's MTU.
+                    let Some((Reply::Answer, learned)) = echo(0).await? else {
+                        report.pass("size", "not tested, because echo requests get no answer".to_owned());
+                        return Ok(None);
+                    };
+                    failed.push(std::mem::replace(&mut mtu, learned));
+                    continue;
+                }
             };
             report.pass("size", text);
             return Ok(None);
@@ -177,14 +198,17 @@ impl Daemon {
         Ok(Some(explain::small_packets_only(plan, mtu)))
     }
 
-    /// Returns the preferred sources of a probe into a tunnel: the inside service addresses, and then those of the inside device.
-    fn own_sources(&self) -> Vec<std::net::IpAddr> {
+    fn our_side(&self) -> plan::Ours {
         let device = self.config.interfaces.as_ref().map(|it| it.inside.device.as_str());
-        let own = host_addresses(|name| Some(name) == device).unwrap_or_default();
-        self.inside_addresses()
-            .into_iter()
-            .chain(own.into_iter().filter(|it| !plan::is_special(it)))
-            .collect()
+        let mut sources = self.inside_addresses();
+        sources.extend(
+            host_addresses(|name| Some(name) == device)
+                .into_iter()
+                .flatten()
+                .filter(|it| !plan::is_special(it)),
+        );
+        let tunnel_routes = self.tunnel_routes.get().map(|it| it.borrow().clone()).unwrap_or_default();
+        plan::Ours { sources, tunnel_routes }
     }
 
     fn inside_addresses(&self) -> Vec<std::net::IpAddr> {

@@ -9,6 +9,7 @@ use ipsec::esp::Flow;
 use ipsec::esp::selectors::{Selectors, number};
 use ipsec::policy::{Gateway, Selector};
 use ipsec::record::{ChildPhase, ChildRecord, IkeRecord, Phase};
+use ipsec::types::Segment;
 use node_api::error::UserError;
 use node_api::text::abridged;
 use node_api::trace::{Cause, TraceRequest};
@@ -16,6 +17,7 @@ use node_config::networks::selector_text;
 use node_control::ControlResult;
 use node_datapath::destinations::ChildRoutes;
 use node_datapath::trace::Probe;
+use node_datapath::transit::TunnelRoutes;
 use raft::state::{PeerText, State};
 
 use super::Failure;
@@ -36,6 +38,8 @@ pub struct Plan {
     /// Otherwise the host is on our side.
     pub is_behind_peer: bool,
     pub probe: Probe,
+    /// The selector or route that has the probe's source.
+    pub source_network: Selector,
     /// The probe's source was not chosen for the administrator.
     pub has_given_source: bool,
     /// For a host on our side: the peer's selectors include it too.
@@ -66,12 +70,19 @@ pub fn is_special(ip: &IpAddr) -> bool {
     }
 }
 
-/// Visits all tunnels. `own` are the preferred sources on our side.
+/// What this node knows of our side.
+pub struct Ours {
+    /// The preferred sources of a probe into a tunnel.
+    pub sources: Vec<IpAddr>,
+    pub tunnel_routes: TunnelRoutes,
+}
+
+/// Visits all tunnels.
 pub fn find(
     request: &TraceRequest,
     state: &State,
     gateway: &Gateway,
-    own: &[IpAddr],
+    own: &Ours,
 ) -> ControlResult<Option<Found>> {
     let (text, address) = (PeerText::new(&request.peer), request.peer.parse::<IpAddr>().ok());
     let established = || state.records().filter(|it| it.phase == Phase::Established);
@@ -109,22 +120,22 @@ pub fn find(
 }
 
 /// `routed` are the destinations that the cluster sends into the tunnel.
-fn plan(
-    request: &TraceRequest,
-    record: &Arc<IkeRecord>,
-    routed: &[Selector],
-    own: &[IpAddr],
-) -> Option<Plan> {
+fn plan(request: &TraceRequest, record: &Arc<IkeRecord>, routed: &[Selector], own: &Ours) -> Option<Plan> {
     let host = request.host;
-    let local = narrowest(live_children(record).flat_map(|it| &it.local_ts), host);
-    let is_behind_peer =
-        narrowest(routed, host).is_some_and(|remote| local.is_none_or(|local| remote <= local));
+    // A network of the peer may cover one of ours, which the selectors or the host's routes then show.
+    let is_remote = |ip: IpAddr| {
+        let local = narrowest(live_children(record).flat_map(|it| &it.local_ts), ip);
+        let is_default = |it: &Selector| it.start.is_unspecified() && contains(it, ip);
+        narrowest(routed, ip).is_some_and(|remote| local.is_none_or(|local| remote <= local))
+            && (own.tunnel_routes.may_lead_to(ip) || routed.iter().any(is_default))
+    };
+    let is_behind_peer = is_remote(host);
     live_children(record).find_map(|child| {
         let routed_part =
             child.remote_ts.iter().flat_map(|it| routed.iter().filter_map(|route| it.intersect(route)));
         let mut sources = if is_behind_peer { child.local_ts.clone() } else { routed_part.collect() };
         // A site's network stands for its hosts better than the address of a link does.
-        sources.sort_by_key(|it| it.start == it.end);
+        sources.sort_by_key(|it| (!record.inner_addresses.contains(&it.start), it.start == it.end));
         let selectors = Selectors::new(&child.local_ts, &child.remote_ts);
         let is_admitted = |probe: &Probe| {
             let inbound = if is_behind_peer { probe.answer() } else { probe.request(0) };
@@ -132,18 +143,20 @@ fn plan(
                 && Flow::of(&probe.request(0))
                     .is_ok_and(|flow| !is_behind_peer || selectors.admit_outbound(&flow).is_ok())
         };
-        let preferred = if is_behind_peer { own } else { &record.inner_addresses };
+        let preferred = if is_behind_peer { &own.sources } else { &record.inner_addresses };
         let probes = sources.iter().filter_map(|selector| {
             let preferred = preferred.iter().copied().find(|ip| contains(selector, *ip));
-            let source = request.from.or(preferred).or(first_host(selector)).filter(|it| !is_special(it))?;
+            let invented =
+                outer_hosts(selector).find(|it| !is_special(it) && (is_behind_peer || is_remote(*it)));
+            let source = request.from.or(preferred).or(invented)?;
             let token = new_token();
             let from_port =
                 if selector.any_port() { DYNAMIC_PORTS | (token >> 16) as u16 } else { selector.start_port };
             let probe =
                 Probe { source, destination: host, ports: request.port.map(|to| [from_port, to]), token };
-            contains(selector, source).then_some(probe).filter(|_| source.is_ipv4() == host.is_ipv4())
+            (contains(selector, source) && source.is_ipv4() == host.is_ipv4()).then_some((probe, *selector))
         });
-        let probe = probes.into_iter().find(is_admitted)?;
+        let (probe, source_network) = probes.into_iter().find(|(probe, _)| is_admitted(probe))?;
         let (has_given_source, may_be_behind_peer) =
             (request.from.is_some(), narrowest(&child.remote_ts, host).is_some());
         Some(Plan {
@@ -151,10 +164,18 @@ fn plan(
             child: child.clone(),
             is_behind_peer,
             probe,
+            source_network,
             has_given_source,
             may_be_behind_peer,
         })
     })
+}
+
+/// A site may also lease an inner address.
+pub fn is_site(record: &IkeRecord) -> bool {
+    let mut remote = record.children.iter().flat_map(|it| &it.remote_ts);
+    record.inner_addresses.is_empty()
+        || remote.any(|it| it.start != it.end || !record.inner_addresses.contains(&it.start))
 }
 
 pub fn new_token() -> u32 {
@@ -220,7 +241,7 @@ fn without_child(
         );
     }
     let fix = if is_included {
-        "choose a port or a --from that the selectors and routes include"
+        "choose a port or a --from that the selectors and routes include, or add that source's network to them"
     } else if configured.is_empty() {
         "add the host's network to local_ts or remote_ts of a child, on both sides"
     } else {
@@ -233,11 +254,11 @@ fn without_child(
     )
 }
 
-/// Returns the identity of a peer into whose tunnel `host` is routed. Visits all tunnels.
-pub fn peer_towards(host: IpAddr, state: &State, gateway: &Gateway) -> Option<String> {
+/// Returns the identity of a peer of `segment` into whose tunnel `host` is routed.
+pub fn peer_towards(host: IpAddr, segment: Segment, state: &State, gateway: &Gateway) -> Option<String> {
     let mut routes = ChildRoutes::default();
     routes.update(gateway);
-    let ranks = state.records().filter_map(|record| {
+    let ranks = state.records().filter(|it| it.segment() == segment).filter_map(|record| {
         let routed = routes.destinations(state, record.spi);
         let rank =
             routed.iter().filter_map(|it| Some((narrowest([&it.selector], host)?, it.priority))).min()?;
@@ -259,12 +280,12 @@ fn narrowest<'a>(selectors: impl IntoIterator<Item = &'a Selector>, ip: IpAddr) 
     selectors.into_iter().filter(|it| contains(it, ip)).map(|it| number(it.end) - number(it.start)).min()
 }
 
-/// Skips the address of a network. A selector of all addresses suggests none.
-fn first_host(selector: &Selector) -> Option<IpAddr> {
-    let is_network = number(selector.end) - number(selector.start) > 1;
-    match selector.start {
-        start if start.is_unspecified() => None,
-        IpAddr::V4(start) => Some(IpAddr::V4((start.to_bits() + u32::from(is_network)).into())),
-        IpAddr::V6(start) => Some(IpAddr::V6((start.to_bits() + u128::from(is_network)).into())),
-    }
+/// Returns the first and the last host of a selector. One of all addresses suggests none.
+fn outer_hosts(selector: &Selector) -> impl Iterator<Item = IpAddr> {
+    let (start, end) = (number(selector.start), number(selector.end));
+    let margin = u128::from(end - start > 1);
+    let address = |it: u128| {
+        if selector.start.is_ipv4() { IpAddr::V4((it as u32).into()) } else { IpAddr::V6(it.into()) }
+    };
+    [start + margin, end - margin].map(address).into_iter().filter(|_| !selector.start.is_unspecified())
 }
