@@ -6,7 +6,7 @@
 use super::{Cause, Failure};
 use crate::ike::{Context, Endpoint, Event};
 use crate::limits::one_way::{DURATION_MS, SAMPLES};
-use crate::policy::{Child, Connection, Gateway};
+use crate::policy::{Child, Connection, Gateway, Selector};
 use crate::record::IkeRecord;
 use crate::types::Millis;
 
@@ -69,13 +69,22 @@ impl Endpoint {
 /// Returns whether the replies to a site's packets may take the tunnel of another connection. Visits all connections.
 fn is_redundant(connection: &Connection, gateway: &Gateway) -> bool {
     let learns = |child: &Child| child.link.as_ref().is_some_and(|link| link.learn.is_some());
+    let routed = |child: &Child| child.routing.destinations(&child.remote_ts).into_owned();
     let is_alternative = |own: &Child, other: &Child| {
-        let has_same_routes = own.routing.routes == other.routing.routes
-            && (own.routing.routes.is_some() || own.remote_ts == other.remote_ts);
-        learns(own) && learns(other) || has_same_routes && !own.has_dynamic_remote()
+        let others = routed(other);
+        // A default route covers every site, but leads to none of them.
+        let overlaps = |it: &Selector| {
+            others.iter().any(|other| {
+                other.start.is_unspecified() == it.start.is_unspecified() && other.intersect(it).is_some()
+            })
+        };
+        learns(own) && learns(other) || routed(own).iter().any(overlaps)
     };
-    let mut others =
-        gateway.connections.iter().filter(|it| it.name != connection.name).flat_map(|it| &it.children);
+    let mut others = gateway
+        .connections
+        .iter()
+        .filter(|it| it.name != connection.name && it.pools.is_empty())
+        .flat_map(|it| &it.children);
     connection.pools.is_empty()
         && others.any(|other| connection.children.iter().any(|own| is_alternative(own, other)))
 }

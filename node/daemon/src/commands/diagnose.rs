@@ -25,6 +25,9 @@ impl Handle<call::Attempts> for Daemon {
             wanted.as_ref().and_then(|text| state.record(state.lease(text.parse().ok()?)?.holder()?));
         let wanted = holder.map(|record| record.peer_id.to_string()).or(wanted);
         let mut parts = self.attempts_of_gateways(&wanted).await;
+        if holder.is_some() {
+            parts.iter_mut().for_each(|part| part.attempts.retain(|it| it.peer_id == wanted));
+        }
         // An attempt that fails before its identity is known has no connection.
         let gateway = self.gateway.load().clone();
         let connection = wanted.as_ref().and_then(|name| gateway.connection(name));
