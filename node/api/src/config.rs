@@ -71,6 +71,9 @@ pub struct ConfigDiff {
     /// The files whose certificates have been replaced. Without `exact`, those in force stay.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub older_certificates: Vec<String>,
+    /// Those that would be in force again, because no certificate in force takes their place.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub returning_certificates: Vec<String>,
 }
 
 /// The effect of a change on established tunnels. A tunnel is an IKE SA with its Child SAs.

@@ -146,6 +146,9 @@ fn confirm_if_outdated(source: &GatewaySource, exact: bool, context: &Context) -
     let widens = discards_settings(&diff.changes) && diff.access.iter().any(|it| !it.gains.is_empty());
     let is_old = |it: &ConfigChange| it.new.is_none() && it.added.as_ref().is_some_and(|it| it.or_earlier);
     let harm = match diff.changes.iter().filter_map(|change| change.undoes).min() {
+        _ if !exact && !diff.returning_certificates.is_empty() => {
+            format!("brings back {}, which had been renewed", diff.returning_certificates.join(", "))
+        }
         Some(revision) => format!("undoes changes that were made in revision {revision} or later"),
         None if widens => "discards settings in force that control access".to_owned(),
         None if diff.changes.iter().any(is_old) => {

@@ -119,7 +119,10 @@ impl GatewaySource {
         let record = Provenance::of(history, dropped_before_s);
         let in_force = history.first().map(GatewaySource::chains).unwrap_or_default();
         let returns = |chain: Vec<Certificate>| {
-            record.is_superseded(&chain) && in_force.values().all(|it| *it != chain)
+            // The later one may have been replaced by mistake.
+            let is_repair =
+                in_force.values().any(|it| record.supersedes(it, &chain).is_some() && is_later(&chain, it));
+            record.is_superseded(&chain) && !is_repair && in_force.values().all(|it| *it != chain)
         };
         let model = Table::parse(&self.toml).0;
         let files = credential_files(&model).into_keys().map(|[chain, _]| chain);

@@ -169,6 +169,7 @@ impl<B: ConfigStore> Handle<call::ConfigDiff> for B {
             conflicts,
             notices,
             older_certificates: renewed.kept,
+            returning_certificates: renewed.returning,
         })
     }
 }

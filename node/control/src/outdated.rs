@@ -47,7 +47,8 @@ fn kept_notice(file: &String) -> String {
 pub(crate) struct Renewed {
     /// The files that have given way.
     pub kept: Vec<String>,
-    returning: Vec<String>,
+    /// Those that are in force again.
+    pub returning: Vec<String>,
 }
 
 impl Renewed {

@@ -116,8 +116,12 @@ impl Store {
                 context.out.warn(&format!(
                     "note: using the cluster's authority; add --dir {DEFAULT_DIR} for the other CA"
                 ));
+                let is_revoked = |it: &IssuedCertificate| {
+                    let serial = hex::encode(&it.serial);
+                    known.certificates.iter().any(|it| it.serial == serial && it.revoked_at.is_some())
+                };
                 if purpose == Purpose::Revoke
-                    && directory.records.iter().any(|it| is_valid(it) && is_wanted(it))
+                    && directory.records.iter().any(|it| is_valid(it) && is_wanted(it) && !is_revoked(it))
                 {
                     context.out.warn(&format!(
                         "warning: that CA has a valid certificate of this name; repeat the command with --dir {DEFAULT_DIR}"

@@ -73,7 +73,11 @@ impl Daemon {
                 let trace = self.trace(request.clone(), matches!(call, Call::TraceSite(_)), false).await?;
                 return Ok(serde_json::json!(trace));
             }
-            Call::Terminate { sa } | Call::Rekey { sa } => (self.serves(*sa), sa.to_string()),
+            Call::Terminate { sa } | Call::Rekey { sa } => {
+                // The handler reports an SA that is gone.
+                let is_gone = super::sa::find_sa(&self.member()?.state(), *sa).is_none();
+                (is_gone || self.serves(*sa), sa.to_string())
+            }
             Call::Initiate { connection } => {
                 (self.mailboxes.get(Segment::of_connection(connection)).is_some(), connection.clone())
             }

@@ -194,7 +194,7 @@ fn rekey_command(record: &IkeRecord, child: Option<ChildSpi>) -> SaCommand {
     }
 }
 
-fn find_sa(state: &State, sa: SaRef) -> Option<(Arc<IkeRecord>, Option<ChildSpi>)> {
+pub(super) fn find_sa(state: &State, sa: SaRef) -> Option<(Arc<IkeRecord>, Option<ChildSpi>)> {
     match sa {
         SaRef::Ike(spi) => {
             // Match local SPIs first: a peer could choose an SPI that equals the local SPI of another IKE SA.
