@@ -168,6 +168,13 @@ fn site(env: &TestEnv) -> Result {
     with_rules(&[&cluster.client], "input", "meta l4proto icmp drop", || {
         tracer.fails(&host, "host-silent", &[])
     })?;
+    let route = |verb: &str| {
+        gateways.iter().try_for_each(|it| it.ip(&format!("route {verb} {SITE_HOST} via {SERVER}")).map(drop))
+    };
+    route("add")?;
+    eventually(TIMEOUT, || tracer.fails(&host, "no-route", &["a route of the node leads elsewhere"]))?;
+    route("del")?;
+    eventually(TIMEOUT, || tracer.replies(&host, &[]))?;
     cluster.fabric.add_rule("iifname out-client meta length > 1000 drop")?;
     tracer.expect(&host, (0, Some("small-packets-only")), &["on the way to the peer"])?;
     cluster.fabric.heal()?;

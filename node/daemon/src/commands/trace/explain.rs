@@ -195,7 +195,7 @@ impl Daemon {
         if let Some(reply) = seen.reply {
             return Ok(replied(plan, reply, report));
         }
-        let chain = self.dropping_chain(probe, true).await;
+        let chain = self.dropping_chain(probe, true, None).await;
         let is_own = chain.as_ref().is_some_and(|(at, _)| at == node);
         let dropped = chain.map(|(at, chain)| {
             let condition = if is_own { "" } else { " if it returns there" };
@@ -226,22 +226,30 @@ impl Daemon {
         Ok(dropped.or_else(|| Some(no_reply(Cause::NoRouteBack, &although, self.way_back(plan, device)))))
     }
 
-    /// The reply to a probe is consumed early. This predicts the rest of its way to the peer.
+    /// A reply is consumed early, and a probe to the peer is put into the chosen tunnel. This predicts the way of real packets to the peer.
     pub(super) async fn check_way_back(&self, plan: &Plan, seen: &Seen) -> ControlResult<Option<Failure>> {
         let (probe, step) = (plan.probe, "return");
-        let is_transit = seen.departure.as_ref().is_some_and(|(_, device)| *device == self.tun());
-        if is_transit && let Some((at, chain)) = self.dropping_chain(probe, true).await {
+        let forwarder =
+            seen.departure.as_ref().filter(|(_, device)| !plan.is_behind_peer && *device == self.tun());
+        if let Some((forwarder, _)) = forwarder
+            && let Some((at, chain)) = self.dropping_chain(probe, true, Some(forwarder)).await
+        {
             let text = format!("by its rules, {chain} on {at} drops such replies");
             return Ok(Some(Failure { step, cause: Cause::Firewall, text, fix: firewall::FIX.to_owned() }));
         }
-        let other = self.peer_for(&probe.answer()).await?;
+        let (packet, remote) = if plan.is_behind_peer {
+            (probe.request(0), probe.destination)
+        } else {
+            (probe.answer(), probe.source)
+        };
+        let other = self.peer_for(&packet).await?;
         let other = other.filter(|(segment, peer)| {
             *segment != plan.record.segment() && *peer != plan.record.peer_id.to_string()
         });
         Ok(other.map(|(_, peer)| Failure {
             step,
             cause: Cause::OtherTunnel,
-            text: format!("packets to {} take the tunnel of {peer}", probe.source),
+            text: format!("packets to {remote} take the tunnel of {peer}"),
             fix: "nothing, if both tunnels lead to one site; otherwise give the two peers different networks"
                 .to_owned(),
         }))
@@ -293,7 +301,7 @@ impl Daemon {
         }
         // Between two tunnels, the kernel of either owner may forward the probe.
         if device == Some(tun) {
-            let text = match self.dropping_chain(probe, false).await {
+            let text = match self.dropping_chain(probe, false, None).await {
                 Some((at, chain)) => format!("{chain} on {at} drops the probe"),
                 None => "no gateway was seen to forward the probe to the other tunnel; a firewall rule probably drops it".to_owned(),
             };
@@ -349,8 +357,9 @@ impl Daemon {
         let route = format!(
             "add a route to {networks} via {via}, on that host or its router; or let its firewall admit that network"
         );
-        if is_outside && pool.is_some() {
-            return format!("for a host on the Internet, set `snat` on the pool; for another, {route}");
+        if is_outside {
+            let nat = if pool.is_some() { "set `snat` on the pool" } else { "translate the source by NAT" };
+            return format!("for a host on the Internet, {nat}; for another, {route}");
         }
         route
     }

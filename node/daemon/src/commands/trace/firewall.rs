@@ -34,13 +34,20 @@ impl Daemon {
         });
     }
 
-    /// Returns a gateway that would drop `probe` or its reply, with its chain. This node comes first.
-    pub(super) async fn dropping_chain(&self, probe: Probe, is_reply: bool) -> Option<(String, String)> {
+    /// Returns a gateway that would drop `probe` or its reply, with its chain. This node comes first, unless `only` names one.
+    pub(super) async fn dropping_chain(
+        &self,
+        probe: Probe,
+        is_reply: bool,
+        only: Option<&String>,
+    ) -> Option<(String, String)> {
         let wanted = ((probe.source, probe.destination, probe.ports, probe.token), is_reply);
         let answers =
             self.fan_out_documents(self.all_gateways(), method::DROPPING_CHAIN, move |_| wanted).await.0;
         let found = answers.into_iter().filter_map(|(node, chain)| Some((node, chain?)));
-        found.min_by_key(|(node, _)| *node != self.config.name)
+        found
+            .filter(|(node, _)| only.is_none_or(|it| it == node))
+            .min_by_key(|(node, _)| *node != self.config.name)
     }
 
     pub(super) fn tun(&self) -> String {

@@ -144,9 +144,7 @@ impl Daemon {
             return Ok(Some(failure));
         }
         report.0.replied = true;
-        if !plan.is_behind_peer
-            && let Some(failure) = self.check_way_back(plan, &seen).await?
-        {
+        if let Some(failure) = self.check_way_back(plan, &seen).await? {
             return Ok(Some(failure));
         }
         self.try_large_packet(plan, seen.mtu, report).await
@@ -208,7 +206,7 @@ impl Daemon {
                 .filter(|it| !plan::is_special(it)),
         );
         let tunnel_routes = self.tunnel_routes.get().map(|it| it.borrow().clone()).unwrap_or_default();
-        plan::Ours { sources, tunnel_routes }
+        plan::Ours { sources, tunnel_routes, directory: self.worker.directory().clone() }
     }
 
     fn inside_addresses(&self) -> Vec<std::net::IpAddr> {

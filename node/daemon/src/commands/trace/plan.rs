@@ -16,6 +16,7 @@ use node_api::trace::{Cause, TraceRequest};
 use node_config::networks::selector_text;
 use node_control::ControlResult;
 use node_datapath::destinations::ChildRoutes;
+use node_datapath::directory::Directory;
 use node_datapath::trace::Probe;
 use node_datapath::transit::TunnelRoutes;
 use raft::state::{PeerText, State};
@@ -75,6 +76,7 @@ pub struct Ours {
     /// The preferred sources of a probe into a tunnel.
     pub sources: Vec<IpAddr>,
     pub tunnel_routes: TunnelRoutes,
+    pub directory: Directory,
 }
 
 /// Visits all tunnels.
@@ -104,6 +106,11 @@ pub fn find(
     let mut routes = ChildRoutes::default();
     routes.update(gateway);
     records.sort_by_key(|it| std::cmp::Reverse(it.established_at));
+    let routed = records.iter().flat_map(|it| routes.destinations(state, it.spi));
+    let routed = Vec::from_iter(routed.map(|it| it.selector));
+    if let Some(failure) = overridden(request, &records, &routed, own) {
+        return Ok(Some((records[0].clone(), Err(failure))));
+    }
     let plans = records.iter().filter_map(|record| {
         let routed = routes.destinations(state, record.spi);
         let priority = routed.iter().map(|it| it.priority).min();
@@ -111,12 +118,34 @@ pub fn find(
     });
     Ok(Some(match plans.min_by_key(|(priority, plan)| (!plan.is_behind_peer, *priority)) {
         Some((_, plan)) => (plan.record.clone(), Ok(plan)),
-        None => {
-            let routed = records.iter().flat_map(|it| routes.destinations(state, it.spi));
-            let routed = Vec::from_iter(routed.map(|it| it.selector));
-            (records[0].clone(), Err(without_child(request, &records, gateway, &routed)))
-        }
+        None => (records[0].clone(), Err(without_child(request, &records, gateway, &routed))),
     }))
+}
+
+/// Fails if the end of the probe that must be behind the peer is routed elsewhere by the node. `routed` are the destinations of `records`.
+fn overridden(
+    request: &TraceRequest,
+    records: &[&Arc<IkeRecord>],
+    routed: &[Selector],
+    own: &Ours,
+) -> Option<Failure> {
+    let (host, is_routed) = (request.host, |ip: &IpAddr| narrowest(routed, *ip).is_some());
+    let is_tunnelled = |ip: &IpAddr| is_routed(ip) && own.tunnel_routes.may_lead_to(*ip);
+    let local = records.iter().flat_map(|it| live_children(it)).flat_map(|it| &it.local_ts);
+    let may_be_ours =
+        narrowest(local, host).is_some() && records.iter().all(|it| !it.inner_addresses.contains(&host));
+    let inner = records[0].inner_addresses.iter().copied().find(|it| it.is_ipv4() == host.is_ipv4());
+    let source = request.from.or(inner);
+    let remote = if may_be_ours { source.filter(|_| !is_tunnelled(&host))? } else { host };
+    (is_routed(&remote) && !is_tunnelled(&remote)).then(|| {
+        let ends = if may_be_ours && is_routed(&host) { format!("{remote} and {host}") } else { remote.to_string() };
+        Failure {
+            step: "selectors",
+            cause: Cause::NoRoute,
+            text: format!("the tunnel includes {ends}, but a route of the node leads elsewhere"),
+            fix: "remove the more specific route to the network behind the peer, on all gateways; `ip route` shows it".to_owned(),
+        }
+    })
 }
 
 /// `routed` are the destinations that the cluster sends into the tunnel.
@@ -125,9 +154,8 @@ fn plan(request: &TraceRequest, record: &Arc<IkeRecord>, routed: &[Selector], ow
     // A network of the peer may cover one of ours, which the selectors or the host's routes then show.
     let is_remote = |ip: IpAddr| {
         let local = narrowest(live_children(record).flat_map(|it| &it.local_ts), ip);
-        let is_default = |it: &Selector| it.start.is_unspecified() && contains(it, ip);
         narrowest(routed, ip).is_some_and(|remote| local.is_none_or(|local| remote <= local))
-            && (own.tunnel_routes.may_lead_to(ip) || routed.iter().any(is_default))
+            && own.tunnel_routes.may_lead_to(ip)
     };
     let is_behind_peer = is_remote(host);
     live_children(record).find_map(|child| {
@@ -144,19 +172,29 @@ fn plan(request: &TraceRequest, record: &Arc<IkeRecord>, routed: &[Selector], ow
                     .is_ok_and(|flow| !is_behind_peer || selectors.admit_outbound(&flow).is_ok())
         };
         let preferred = if is_behind_peer { &own.sources } else { &record.inner_addresses };
-        let probes = sources.iter().filter_map(|selector| {
-            let preferred = preferred.iter().copied().find(|ip| contains(selector, *ip));
+        let candidates = sources.iter().flat_map(|selector| {
             let invented =
-                outer_hosts(selector).find(|it| !is_special(it) && (is_behind_peer || is_remote(*it)));
-            let source = request.from.or(preferred).or(invented)?;
+                outer_hosts(selector).filter(|it| !is_special(it) && (is_behind_peer || is_remote(*it)));
+            let chosen = preferred.iter().copied().chain(invented).filter(|_| request.from.is_none());
+            let usable = request.from.into_iter().chain(chosen).filter(|it| contains(selector, *it));
+            usable.filter(|it| it.is_ipv4() == host.is_ipv4()).map(move |source| (source, *selector))
+        });
+        let probes = candidates.map(|(source, selector)| {
             let token = new_token();
             let from_port =
                 if selector.any_port() { DYNAMIC_PORTS | (token >> 16) as u16 } else { selector.start_port };
-            let probe =
-                Probe { source, destination: host, ports: request.port.map(|to| [from_port, to]), token };
-            (contains(selector, source) && source.is_ipv4() == host.is_ipv4()).then_some((probe, *selector))
+            (
+                Probe { source, destination: host, ports: request.port.map(|to| [from_port, to]), token },
+                selector,
+            )
         });
-        let (probe, source_network) = probes.into_iter().find(|(probe, _)| is_admitted(probe))?;
+        // A part of the peer's network may belong to another tunnel.
+        let takes_other_tunnel = |probe: &Probe| {
+            let carrier = Flow::of(&probe.answer()).ok().and_then(|flow| own.directory.carrier(&flow));
+            !is_behind_peer && carrier != Some(record.segment())
+        };
+        let admitted = probes.filter(|(probe, _)| is_admitted(probe));
+        let (probe, source_network) = admitted.min_by_key(|(probe, _)| takes_other_tunnel(probe))?;
         let (has_given_source, may_be_behind_peer) =
             (request.from.is_some(), narrowest(&child.remote_ts, host).is_some());
         Some(Plan {
