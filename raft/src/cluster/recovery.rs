@@ -7,7 +7,7 @@
 //! So does a voter whose leader commits nothing (`stalled_leader`). A log is verified only by a commit, so beside a voter
 //! that answers but stores nothing, one that has rebooted would wait forever.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::time::{Duration, SystemTime};
 
@@ -37,6 +37,7 @@ pub async fn run(node: Weak<Inner>) {
     let Some(timing) = node.upgrade().map(|node| node.timing) else { return };
     let every = timing.election_max;
     let (mut due_since, mut before) = (None, Outlook::Wait);
+    let mut polled_at = Instant::now();
     loop {
         crate::timing::next_tick(timing.idle_check()).await;
         let Some(node) = node.upgrade() else { return };
@@ -50,6 +51,12 @@ pub async fn run(node: Weak<Inner>) {
             due_since = None;
             continue;
         }
+        // A leader whose entries do not arrive would be replaced by yet another era. Without its polls, the others pass it over.
+        if !reaches_majority(&node, &status.voter_sets, None).await {
+            due_since.take_if(|_| polled_at.elapsed() > GRACE);
+            continue;
+        }
+        polled_at = Instant::now();
         let (now, known_era) = poll(&node, &status).await;
         if std::mem::replace(&mut before, now) != now && now == Outlook::AwaitMissingEntries {
             tracing::warn!("acknowledged log entries are missing; waiting for the voters that may have them");
@@ -58,13 +65,7 @@ pub async fn run(node: Weak<Inner>) {
             due_since = None;
             continue;
         };
-        let (since, handicap) = due_since.get_or_insert_with(|| (Instant::now(), 0));
-        if since.elapsed() >= GRACE * (rank + *handicap + 1) {
-            // A leader whose entries do not arrive would be replaced by yet another era, so the other voters go first.
-            if *handicap == 0 && !reaches_majority(&node, &status.voters, None).await {
-                *handicap = status.voters.len() as u32;
-                continue;
-            }
+        if due_since.get_or_insert_with(Instant::now).elapsed() >= GRACE * (rank + 1) {
             due_since = None;
             // openraft remembers the highest commit that a leader has announced, and as leader it would announce that one
             // again although the new era lacks the entry. Only a new process forgets it.
@@ -93,15 +94,22 @@ pub async fn run(node: Weak<Inner>) {
     }
 }
 
-/// Returns whether large segments from this node reach a majority of `voters`, in which `without` does not count.
-pub(super) async fn reaches_majority(node: &Inner, voters: &[NodeId], without: Option<NodeId>) -> bool {
+/// Returns whether large segments from this node reach a majority of each set of `voters`, in which `without` does not count.
+pub(super) async fn reaches_majority(
+    node: &Inner,
+    voters: &[BTreeSet<NodeId>],
+    without: Option<NodeId>,
+) -> bool {
     let timeout = node.raft.response_timeout(node.timing.election_max);
     let reaches = async |voter: NodeId| {
         voter == node.identity.node || node.echo(voter, Cluster::LARGE_ECHO_LEN, timeout).await.is_ok()
     };
-    let results: FuturesUnordered<_> =
-        voters.iter().filter(|voter| Some(**voter) != without).map(|voter| reaches(*voter)).collect();
-    results.filter(|is_reached| ready(*is_reached)).skip(voters.len() / 2).next().await.is_some()
+    let reaches_set = async |set: &BTreeSet<NodeId>| {
+        let results: FuturesUnordered<_> =
+            set.iter().filter(|voter| Some(**voter) != without).map(|voter| reaches(*voter)).collect();
+        results.filter(|is_reached| ready(*is_reached)).skip(set.len() / 2).next().await.is_some()
+    };
+    join_all(voters.iter().map(reaches_set)).await.into_iter().all(|is_reached| is_reached)
 }
 
 /// Polls the other voters. Returns the outlook and the highest era that any of them knows.
@@ -133,9 +141,10 @@ async fn poll(node: &Inner, status: &RaftStatus) -> (Outlook, u64) {
         let granted = answer.granted || is_stalled && answer.vote == own_leadership;
         polled.insert(voter, Polled { last: answer.last, integrity: answer.integrity, granted });
     }
-    // Every voter without a leader polls. One whose requests do not arrive cannot be elected, however good its log is.
-    let cannot_ask = |voter: &NodeId| *voter != me && !continuity.was_asked_by(*voter, node.timing.lag_max());
-    if is_stalled || polled.keys().any(cannot_ask) {
+    // A voter without a leader polls if it reaches a majority. One that does not cannot lead, however good its log is.
+    let cannot_lead =
+        |voter: &NodeId| *voter != me && !continuity.was_polled_by(*voter, node.timing.lag_max());
+    if is_stalled || polled.keys().any(cannot_lead) {
         discount_ordinary_elections(&mut polled);
     }
     (outlook(me, &status.voter_sets, &polled), known_era)

@@ -86,7 +86,7 @@ pub async fn run(node: Weak<Inner>) {
         let ignored = watch.check(seen, limit);
         if let Some(leader) = ignored.filter(|_| node.raft.ignored_leader() != ignored) {
             // Otherwise no other node could do better, and the leader must be elected again after its repair.
-            if !reaches_majority(&node, &status.voters, ignored).await {
+            if !reaches_majority(&node, &status.voter_sets, ignored).await {
                 watch = Watch::default();
                 continue;
             }

@@ -49,7 +49,7 @@ impl Cluster {
 
     /// Returns whether large segments from this node reach a majority of the voters other than `without` now.
     pub async fn reaches_majority(&self, without: NodeId) -> bool {
-        super::recovery::reaches_majority(&self.inner, &self.status().voters, Some(without)).await
+        super::recovery::reaches_majority(&self.inner, &self.status().voter_sets, Some(without)).await
     }
 
     /// On the leader, returns the last log index that each member has acknowledged as durable. Empty on other nodes.

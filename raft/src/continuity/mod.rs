@@ -79,8 +79,8 @@ struct AckState {
     verifying: BTreeMap<u64, Verifying>,
     /// The time when an append or heartbeat from a leader was last admitted.
     led_at: Instant,
-    /// The time of each voter's last poll or request for a vote.
-    asked_at: BTreeMap<u64, Instant>,
+    /// The time of each voter's last poll.
+    polled_at: BTreeMap<u64, Instant>,
 }
 
 /// The first message of a leader that is being verified.
@@ -119,7 +119,7 @@ impl Continuity {
             vote,
             verifying: BTreeMap::new(),
             led_at: Instant::now(),
-            asked_at: BTreeMap::new(),
+            polled_at: BTreeMap::new(),
         };
         match acks.integrity() {
             Integrity::Behind { mark, .. } => tracing::warn!(
@@ -169,7 +169,9 @@ impl Continuity {
 
     /// Returns whether `request` may be passed to openraft. If not, the vote is refused.
     pub fn admits_vote_request(&self, request: &RequestVote) -> bool {
-        self.acks().asked_at.insert(request.vote.node, Instant::now());
+        if request.is_poll() {
+            self.acks().polled_at.insert(request.vote.node, Instant::now());
+        }
         let integrity = self.integrity();
         let allowed = match request.marked {
             true => starts_new_era(request) || integrity.may_elect(request.last) || self.acks().new,
@@ -256,9 +258,9 @@ impl Continuity {
         self.acks().led_at.elapsed()
     }
 
-    /// Returns whether `voter` has polled this node or asked for its vote within `period`.
-    pub fn was_asked_by(&self, voter: NodeId, period: std::time::Duration) -> bool {
-        self.acks().asked_at.get(&voter.0).is_some_and(|at| at.elapsed() < period)
+    /// Returns whether `voter` has polled this node within `period`.
+    pub fn was_polled_by(&self, voter: NodeId, period: std::time::Duration) -> bool {
+        self.acks().polled_at.get(&voter.0).is_some_and(|at| at.elapsed() < period)
     }
 
     fn acks(&self) -> MutexGuard<'_, AckState> {
