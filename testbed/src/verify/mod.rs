@@ -28,7 +28,7 @@ use crate::suite::{Selection, Suite};
 use crate::{compose, distributions, fuzz, mutants, package, spec, tools};
 
 /// Simulations in which a majority needs a voter that has rebooted.
-const REBOOT_RUNS: [&str; 7] = [
+const REBOOT_RUNS: [&str; 9] = [
     // The leader has restarted.
     "12039 --liveness --storm 4",
     // Its heartbeats keep a majority of five, which cannot commit.
@@ -43,6 +43,10 @@ const REBOOT_RUNS: [&str; 7] = [
     "23121 --single-fault",
     // A client refuses the rekey after a new era.
     "22247 --liveness --storm 4",
+    // The node with the best log loses large frames, and so must not be waited for.
+    "24244 --single-fault",
+    // The leader commits with a lossy voter, and does not reach a healthy one that is starting.
+    "24292 --liveness --storm 4",
 ];
 
 /// Filters for nextest. The first two can run beside other work.

@@ -83,6 +83,7 @@ impl Evidence<'_> {
                     is_in_reach(node),
                     is_quick,
                     capacity,
+                    self.waiting_voters(node),
                     Some(node) == self.leader,
                     Reverse(node),
                 )
@@ -150,6 +151,22 @@ impl Evidence<'_> {
         let counts = |voter: &&NodeId| !self.of(node, **voter).any(for_majority | Symptoms::NO_VOTE);
         let has_majority = |set: &BTreeSet<NodeId>| set.iter().filter(counts).count() > set.len() / 2;
         is_able && self.voters.iter().all(has_majority)
+    }
+
+    /// Returns the number of voters that are down although `node` reaches them over TCP. They may only wait for a leader that
+    /// does, as a voter that is starting must.
+    fn waiting_voters(self, node: NodeId) -> usize {
+        let is_waiting =
+            |link: &Symptoms| link.any(Symptoms::DOWN) && !link.any(Symptoms::TCP | Symptoms::NO_VOTE);
+        let is_down_for_leader =
+            |voter: &&NodeId| self.leader.is_some_and(|it| self.of(it, **voter).any(Symptoms::DOWN));
+        self.voters
+            .iter()
+            .flatten()
+            .filter(is_down_for_leader)
+            .map(|voter| self.of(node, *voter))
+            .filter(is_waiting)
+            .count()
     }
 
     /// Returns how much of the cluster would serve if `node` led. A witness relays no packets, and so connects no gateways.

@@ -332,9 +332,16 @@ fn node_that_does_not_become_the_leader_is_passed_over() {
 }
 
 #[test]
-fn leader_that_cannot_commit_gives_way_to_a_node_that_reaches_a_starting_voter() {
-    let starting = [Udp(C, A), Udp(C, B), Disk(A)];
-    for (cut, next_leader) in [(&[][..], None), (&[Tcp(A, C)], Some(B))] {
+fn leader_gives_way_to_a_node_that_reaches_a_starting_voter() {
+    let starting = [Udp(C, A), Udp(C, B)];
+    let cases: [(&[Defect], _); 5] = [
+        (&[], None),
+        (&[Disk(A)], None),
+        (&[Tcp(A, C)], Some(B)),
+        (&[Tcp(A, C), Disk(A)], Some(B)),
+        (&[Tcp(A, C), Tcp(B, C)], None),
+    ];
+    for (cut, next_leader) in cases {
         let leader = Judges::new(false).run(ROUNDS, &[&starting, cut].concat()).remove(&A).unwrap();
         assert_eq!((leader.next_leader, leader.faulty.len()), (next_leader, 0), "{cut:?}");
     }
