@@ -13,7 +13,6 @@
 pub mod batch;
 pub mod client_driver;
 pub mod clock;
-pub mod departure;
 pub mod drops;
 pub mod echo;
 pub mod exit_helper;
@@ -32,6 +31,7 @@ pub mod packet;
 pub mod poll;
 pub mod raw;
 pub mod sandbox;
+pub mod sighting;
 pub mod socket;
 pub mod tun;
 pub mod udp;

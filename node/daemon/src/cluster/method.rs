@@ -28,8 +28,8 @@ pub struct Json<T>(PhantomData<T>);
 /// The source, destination, ports and token of a probe.
 pub type WatchedProbe = (IpAddr, IpAddr, Option<[u16; 2]>, u32);
 
-/// The device through which a probe has left the node, and the reply that the node has consumed.
-pub type Sighting = (Option<String>, Option<Vec<u8>>);
+/// The devices through which a probe has left the node and its reply has arrived, and the reply that the node has consumed.
+pub type Sighting = ([Option<String>; 2], Option<Vec<u8>>);
 
 macro_rules! methods {
     ($($(#[$doc:meta])* $name:ident = $number:literal, $request:ty => $response:ty, since $since:literal;)+) => {

@@ -1,7 +1,8 @@
 //! Builds the packets of `pontoon trace`, and recognises the replies to them.
 //!
 //! A random token is the sequence number of a SYN, or the identifier and sequence number of an echo request. Every reply
-//! repeats it, and an ICMP error quotes it. Its low half is also in the IP header, where NAT leaves it as it is.
+//! repeats it, and an ICMP error quotes it. Its low half is also in the IP header, where NAT leaves it as it is. The data of an
+//! echo request repeats the number that a SYN-ACK would acknowledge, so that each fragment of the reply begins with it.
 
 use std::net::IpAddr;
 
@@ -48,37 +49,43 @@ impl Probe {
 
     /// Returns the packet that ends the connection which a SYN has opened.
     pub fn reset(&self) -> Option<Vec<u8>> {
-        Some(self.segment(self.ports?, [self.token.wrapping_add(1), 0], RST))
+        Some(self.segment(self.ports?, [self.successor(), 0], RST))
     }
 
     /// Returns what a host answers.
     pub fn answer(&self) -> Vec<u8> {
         let back = Probe { source: self.destination, destination: self.source, ..*self };
         match self.ports {
-            Some([from, to]) => back.segment([to, from], [0, self.token.wrapping_add(1)], SYN | ACK),
+            Some([from, to]) => back.segment([to, from], [0, self.successor()], SYN | ACK),
             None => back.echo([0, 129], 0),
         }
     }
 
     /// Returns `None` for a packet that is no reply to this probe.
     pub fn reply_in(&self, packet: &[u8]) -> Option<Reply> {
-        let flow =
-            Flow::of(packet).ok().filter(|it| it.destination == self.source && it.ports != Ports::Hidden)?;
+        let flow = Flow::of(packet).ok().filter(|it| it.destination == self.source)?;
         let payload = payload(packet)?;
         if let Some(IcmpError { reply }) = IcmpError::of(packet, &flow) {
             let quoted = self::payload(payload.get(ICMP_HEADER..)?)?;
-            let is_own = reply.source == self.destination && word(quoted, 4)? == self.token;
+            let reset = self.ports.map(|_| self.successor());
+            let is_own = reply.source == self.destination
+                && [Some(self.token), reset].contains(&Some(word(quoted, 4)?));
             return is_own.then(|| Reply::Error { from: flow.source, kind: payload[0], code: payload[1] });
         }
         if flow.source != self.destination || flow.protocol != self.protocol() {
             return None;
+        }
+        if flow.ports == Ports::Hidden {
+            let start = payload.get(..4).unwrap_or(payload);
+            let is_own = self.ports.is_none() && self.successor().to_be_bytes().starts_with(start);
+            return is_own.then_some(Reply::Answer);
         }
         let Some([from, to]) = self.ports else {
             return (matches!(payload.first()?, 0 | 129) && word(payload, 4)? == self.token)
                 .then_some(Reply::Answer);
         };
         let is_own = flow.ports == Ports::Visible { source: to, destination: from }
-            && word(payload, 8)? == self.token.wrapping_add(1);
+            && word(payload, 8)? == self.successor();
         match payload.get(13)? & (SYN | RST) {
             SYN if is_own => Some(Reply::Answer),
             RST if is_own => Some(Reply::Reset),
@@ -86,7 +93,12 @@ impl Probe {
         }
     }
 
-    /// Returns the number by which `node_io::departure` finds the probe.
+    /// Returns the number at the offset 8 of a reply's payload, by which `node_io::sighting` finds it.
+    pub fn successor(&self) -> u32 {
+        self.token.wrapping_add(1)
+    }
+
+    /// Returns the number by which `node_io::sighting` finds the probe.
     pub fn mark(&self) -> u16 {
         self.token as u16
     }
@@ -110,7 +122,8 @@ impl Probe {
         let (kind, header) =
             if self.source.is_ipv4() { (kinds[0], IPV4_HEADER) } else { (kinds[1], IPV6_HEADER) };
         let mut message = [[kind, 0, 0, 0], self.token.to_be_bytes()].concat();
-        message.resize(len.saturating_sub(header).max(ICMP_HEADER), 0);
+        let data = self.successor().to_be_bytes();
+        message.extend(data.iter().cycle().take(len.saturating_sub(header + ICMP_HEADER).max(data.len())));
         self.packet(message, 2)
     }
 
@@ -171,15 +184,29 @@ mod tests {
 
                 let kind = if source.is_ipv4() { 3 } else { 1 };
                 let router = Probe { source: destination, destination: source, ports: None, token: 0 };
-                let error = |about: &Probe| {
-                    router.packet([&[kind, 1, 0, 0, 0, 0, 0, 0], &about.request(0)[..]].concat(), 2)
-                };
-                assert_eq!(
-                    probe.reply_in(&error(&probe)),
-                    Some(Reply::Error { from: destination, kind, code: 1 })
-                );
-                assert_eq!(probe.reply_in(&error(&other)), None);
+                let error =
+                    |about: Vec<u8>| router.packet([&[kind, 1, 0, 0, 0, 0, 0, 0], &about[..]].concat(), 2);
+                for sent in [probe.request(0)].into_iter().chain(probe.reset()) {
+                    let reply = Reply::Error { from: destination, kind, code: 1 };
+                    assert_eq!(probe.reply_in(&error(sent)), Some(reply));
+                }
+                assert_eq!(probe.reply_in(&error(other.request(0))), None);
             }
         }
+    }
+
+    #[test]
+    fn later_fragments_of_a_reply_are_replies() {
+        let [source, destination] = ["10.99.0.7", "10.10.0.9"].map(|it| it.parse().unwrap());
+        let probe = Probe { source, destination, ports: None, token: 0x1234_5678 };
+        let fragment = |token| {
+            let host = Probe { source: destination, destination: source, ports: None, token };
+            let mut packet = host.echo([0, 129], 1_400);
+            packet.drain(IPV4_HEADER..IPV4_HEADER + 1_000);
+            packet[6..8].copy_from_slice(&125_u16.to_be_bytes());
+            packet
+        };
+        assert_eq!(probe.reply_in(&fragment(probe.token)), Some(Reply::Answer));
+        assert_eq!(probe.reply_in(&fragment(7)), None);
     }
 }

@@ -96,12 +96,17 @@ fn faults(env: &TestEnv) -> Result {
     gateways.iter().try_for_each(|it| it.ip("route add unreachable 10.10.0.201").map(drop))?;
     tracer.fails("alice 10.10.0.201", "no-route", &["has no route to 10.10.0.201"])?;
 
+    let after = packets()?;
     with_rules(&[server], "input", "meta l4proto icmp drop", || {
         tracer.fails(&echo, "host-silent", &["nor to"])
     })?;
     with_rules(&[server], "input", "meta l4proto tcp reject with icmpx admin-prohibited", || {
         tracer.fails(&syn, "unreachable", &["it rejects the probe"])
     })?;
+    server.ip(&format!("route add {POOL} via {INSIDE} mtu 600"))?;
+    tracer.replies(&echo, &["bytes pass too"])?;
+    server.ip(&format!("route del {POOL} via {INSIDE} mtu 600"))?;
+    ensure!(packets()? == after, "an ICMP error or a fragment of a reply has reached the peer");
     with_rules(&[server], "input", "meta length > 1000 drop", || {
         tracer.expect(&syn, (0, Some("small-packets-only")), &["vanish"])
     })?;
@@ -179,6 +184,7 @@ fn site(env: &TestEnv) -> Result {
     tracer.expect(&host, (0, Some("small-packets-only")), &["on the way to the peer"])?;
     cluster.fabric.heal()?;
     tracer.fails(&format!("{BRANCH} 10.21.0.1"), "child-missing", &["the child lab", "TS_UNACCEPTABLE"])?;
+    tracer.fails(&format!("{BRANCH} 10.21.0.1 --from {SERVER}"), "outside-selectors", &["--from"])?;
 
     branch.load(&Connection { name: "old".into(), ikev1: true, ..initiator::branch() })?;
     ensure!(branch.initiate_within("old", Duration::from_secs(1)).is_err(), "IKEv1 was answered");
@@ -206,6 +212,9 @@ fn modes(env: &TestEnv) -> Result {
             fixture.cluster.server.within(|| TcpListener::bind((SERVER, PORT)))?.context("listen")?;
         tracer.replies(&format!("alice {SERVER}"), &["bytes pass too"]).context(steering)?;
         tracer.replies(&format!("alice {SERVER}:{PORT}"), &["SYN-ACK"]).context(steering)?;
+        if steering == "announce" {
+            replies_at_another_gateway(&fixture, &tracer)?;
+        }
         if let Some(remote) = &remote {
             let second = Charon::start(remote, &fixture.cluster.path("bob"), &Settings::default())?;
             second.connect(&Connection {
@@ -224,4 +233,20 @@ fn modes(env: &TestEnv) -> Result {
         }
     }
     Ok(())
+}
+
+/// With `snat` to the inside service address, and a full tunnel.
+fn replies_at_another_gateway(fixture: &ClusterFixture, tracer: &Tracer) -> Result {
+    let cluster = &fixture.cluster;
+    let (holder, owner) = (cluster.leader()?, cluster.follower()?);
+    cluster.move_segment(0, holder)?;
+    cluster.move_segment(cluster.movable_segment(&fixture.client, ALICE)?, owner)?;
+    let stateful = "policy drop; ct state established accept; iifname pontoon0 accept";
+    with_rules(&[cluster.machine(holder)], "forward", stateful, || {
+        [format!("alice {SERVER}"), format!("alice {SERVER}:{PORT}")].iter().try_for_each(|probe| {
+            tracer.fails(probe, "firewall", &[&format!("arrived at {holder}"), "any connection state"])
+        })
+    })?;
+    cluster.machine(owner).ip(&format!("route add 10.77.0.0/16 via {}", internet::ROUTER))?;
+    tracer.fails("alice 10.77.0.1", "no-route", &["left through the outside device"])
 }

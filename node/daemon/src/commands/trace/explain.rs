@@ -51,7 +51,11 @@ impl Daemon {
         let node = &self.config.name;
         let Some(plan) = plan else { return format!("{} on {node}", record.peer_id) };
         let (source, child) = (plan.probe.source, &plan.child.name);
-        let silence = if self.esp_age_s(record).is_some() { "" } else { "; no ESP has arrived on it here" };
+        let silence = match self.esp_age_s(record) {
+            None => "; no ESP has arrived on it here".to_owned(),
+            Some(age_s) if age_s > RECENT_ESP_S => format!("; its last ESP arrived {age_s} s ago"),
+            Some(_) => String::new(),
+        };
         if plan.is_behind_peer {
             format!("to {} on {node}, child {child}", record.peer_id)
         } else {
@@ -59,22 +63,31 @@ impl Daemon {
         }
     }
 
-    /// Adds the last reason for which a missing Child SA was refused.
-    pub(super) async fn with_refusal(&self, mut failure: Failure, record: &IkeRecord) -> Failure {
-        if failure.cause == Cause::ChildMissing {
-            let peer = record.peer_id.to_string();
-            let found = self.handle(call::Attempts { peer: Some(peer.clone()) }).await.unwrap_or_default();
-            let mut own = found.attempts.into_iter().filter(|it| it.peer_id.as_ref() == Some(&peer));
-            let since = node_pki::record::format_time((record.established_at.0 / 1_000).saturating_sub(1));
-            let refuses_child =
-                |it: &Attempt| CHILD_ERRORS.contains(&it.notify.as_deref().unwrap_or_default());
-            if let Some(refused) = own.find(|it| refuses_child(it) && it.at >= since) {
-                failure.text +=
-                    &format!("; last failure: {} ({})", refused.why, refused.notify.unwrap_or_default());
-                failure.fix = refused.fix.unwrap_or(failure.fix);
+    /// Adds the last reason for which the Child SA named `child` was refused.
+    pub(super) async fn add_refusal(&self, failure: &mut Failure, record: &IkeRecord, child: &str) {
+        let peer = record.peer_id.to_string();
+        let found = self.handle(call::Attempts { peer: Some(peer.clone()) }).await.unwrap_or_default();
+        let since = node_pki::record::format_time((record.established_at.0 / 1_000).saturating_sub(1));
+        let refusals = Vec::from_iter(found.attempts.iter().filter(|it| {
+            it.peer_id.as_ref() == Some(&peer)
+                && it.at >= since
+                && CHILD_ERRORS.contains(&it.notify.as_deref().unwrap_or_default())
+        }));
+        let names = |attempt: &Attempt, name: &str| {
+            [':', ' '].into_iter().any(|end| attempt.why.contains(&format!("child {name}{end}")))
+        };
+        // A request of the peer that fits no child names none.
+        let gateway = self.gateway.load();
+        let children = gateway.connection(&record.connection).map_or(&[][..], |it| &it.children);
+        let own = refusals.iter().find(|it| names(it, child)).map(|it| (it, "last failure"));
+        let unnamed = refusals.iter().find(|it| children.iter().all(|child| !names(it, &child.name)));
+        if let Some((refused, label)) = own.or(unnamed.map(|it| (it, "last failure of any child"))) {
+            let notify = refused.notify.as_deref().unwrap_or_default();
+            failure.text += &format!("; {label}: {} ({notify})", refused.why);
+            if let Some(fix) = &refused.fix {
+                failure.fix.clone_from(fix);
             }
         }
-        failure
     }
 
     pub(super) async fn describe_access(&self, plan: &Plan) -> String {
@@ -126,7 +139,8 @@ impl Daemon {
                 }));
             }
         }
-        let untested = if device.is_some() { "NAT" } else { "NAT and firewall" };
+        let untested =
+            if device.is_some() { "NAT" } else { "NAT and firewall (for that, give a host with --from)" };
         report.pass(
             "sent",
             format!("from {source} to {destination}, in ESP to {peer}; not tested: the source's routes, and the node's {untested}"),
@@ -193,20 +207,11 @@ impl Daemon {
         let way = if is_transit { "another tunnel" } else { device };
         report.pass("forwarded", format!("by {way}{elsewhere} to {host}"));
         if let Some(reply) = seen.reply {
-            return Ok(replied(plan, reply, report));
+            let Some(failure) = replied(plan, reply, report) else { return Ok(None) };
+            return Ok(Some(self.with_missing_route(failure, plan, device).await));
         }
-        let chain = self.dropping_chain(probe, true, None).await;
-        let is_own = chain.as_ref().is_some_and(|(at, _)| at == node);
-        let dropped = chain.map(|(at, chain)| {
-            let condition = if is_own { "" } else { " if it returns there" };
-            no_reply(
-                Cause::Firewall,
-                &format!("; {chain} on {at} drops it{condition}"),
-                firewall::FIX.to_owned(),
-            )
-        });
-        if is_own || is_transit && dropped.is_some() {
-            return Ok(dropped);
+        if let Some((at, device)) = &seen.arrival {
+            return Ok(Some(self.dropped_reply(probe, forwarder, at, device).await));
         }
         if is_transit {
             let peer = self
@@ -217,13 +222,56 @@ impl Daemon {
                 format!("continue with: pontoon trace {peer} {} --from {}", target(probe), probe.source);
             return Ok(Some(no_reply(Cause::OtherTunnel, " from the other tunnel", fix)));
         }
-        if !answers_node(probe, device).await {
-            let fix =
-                format!("check that {host} is up, and that its firewall and any on the way admit the probe");
-            return Ok(Some(no_reply(Cause::HostSilent, &format!(", nor to {node}'s own address"), fix)));
+        let compared = match answers_node(probe, device).await {
+            Ok(true) => {
+                let although = format!(", although the host answers {node}'s own address");
+                return Ok(Some(no_reply(Cause::NoRouteBack, &although, self.way_back(plan, device))));
+            }
+            Ok(false) => format!(", nor to {node}'s own address"),
+            Err(error) => format!("; {node} cannot send a probe of its own ({error})"),
+        };
+        let fix =
+            format!("check that {host} is up, and that its firewall and any on the way admit the probe");
+        Ok(Some(self.with_missing_route(no_reply(Cause::HostSilent, &compared, fix), plan, device).await))
+    }
+
+    /// The reply has arrived at the gateway `at` on `device`, and has reached no packet path.
+    async fn dropped_reply(&self, probe: Probe, forwarder: &str, at: &String, device: &str) -> Failure {
+        let arrived = format!("; it has arrived at {at} on {device}, and");
+        if let Some((_, chain)) = self.dropping_chain(probe, true, Some(at)).await {
+            return no_reply(
+                Cause::Firewall,
+                &format!("{arrived} {chain} drops it"),
+                firewall::FIX.to_owned(),
+            );
         }
-        let although = format!(", although the host answers {node}'s own address");
-        Ok(dropped.or_else(|| Some(no_reply(Cause::NoRouteBack, &although, self.way_back(plan, device)))))
+        let rule = if at == forwarder {
+            firewall::COUNTER_FIX.to_owned()
+        } else {
+            format!(
+                "accept the packets from {device} to the TUN device in any connection state, because the probe has left through {forwarder}"
+            )
+        };
+        let fix = format!("on {at}, {rule}; also check `forwarding` and `rp_filter` of {device}");
+        no_reply(Cause::Firewall, &format!("{arrived} was dropped there"), fix)
+    }
+
+    /// A default route takes a probe to the outside if the route to an inside network is missing. It has left through `device`.
+    async fn with_missing_route(&self, mut failure: Failure, plan: &Plan, device: &str) -> Failure {
+        let (host, sides) = (plan.probe.destination, self.config.interfaces.as_ref());
+        let is_outside = sides.is_some_and(|it| it.outside.device == device && it.inside.device != device);
+        let hop = firewall::neighbour(&self.tun(), plan.probe.source, host).await;
+        let is_on_link = hop.is_some_and(|(_, address)| address == host);
+        let is_unanswered = matches!(failure.cause, Cause::HostSilent | Cause::Unreachable);
+        if is_outside && !is_on_link && is_unanswered && plan.seems_inside() {
+            failure.cause = Cause::NoRoute;
+            failure.text += "; the probe has left through the outside device";
+            failure.fix = format!(
+                "if {host} is on the inside, add a route to it on all gateways; otherwise {}",
+                failure.fix
+            );
+        }
+        failure
     }
 
     /// A reply is consumed early, and a probe to the peer is put into the chosen tunnel. This predicts the way of real packets to the peer.
@@ -319,11 +367,7 @@ impl Daemon {
                 let text = format!(
                     "{node} has a route by {device}, but the probe has not left; a firewall rule probably drops it"
                 );
-                failure(
-                    Cause::Firewall,
-                    text,
-                    "look for the rule whose counter rises in `nft list ruleset` or `iptables -vnL`",
-                )
+                failure(Cause::Firewall, text, firewall::COUNTER_FIX)
             }
             None => failure(
                 Cause::HostSilent,
@@ -466,13 +510,13 @@ fn target(Probe { destination, ports, .. }: Probe) -> String {
     ports.map_or(destination.to_string(), |[_, port]| SocketAddr::new(destination, port).to_string())
 }
 
-/// Repeats the probe from this node's own address. A reset is an answer too.
-async fn answers_node(probe: Probe, device: &str) -> bool {
+/// Repeats the probe from this node's own address. A reset is an answer too. Fails if nothing could be sent.
+async fn answers_node(probe: Probe, device: &str) -> std::io::Result<bool> {
     if let Some([_, port]) = probe.ports {
         let connected =
             tokio::time::timeout(FURTHER_TIMEOUT, tokio::net::TcpStream::connect((probe.destination, port)))
                 .await;
-        return match connected {
+        return Ok(match connected {
             Ok(Ok(stream)) => {
                 // Closing it then sends a reset, and leaves no state on either side.
                 _ = stream.set_zero_linger();
@@ -480,15 +524,15 @@ async fn answers_node(probe: Probe, device: &str) -> bool {
             }
             Ok(Err(error)) => error.kind() == std::io::ErrorKind::ConnectionRefused,
             Err(_) => false,
-        };
+        });
     }
-    let Ok(socket) = EchoSocket::open(device, probe.destination, probe.mark()) else { return false };
-    let (began, is_sent) = (Instant::now(), socket.send(0, 0).is_ok());
-    while is_sent && began.elapsed() < FURTHER_TIMEOUT {
+    let (socket, began) = (EchoSocket::open(device, probe.destination, probe.mark())?, Instant::now());
+    socket.send(0, 0)?;
+    while began.elapsed() < FURTHER_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
         if socket.receive().is_some() {
-            return true;
+            return Ok(true);
         }
     }
-    false
+    Ok(false)
 }

@@ -17,6 +17,9 @@ use crate::daemon::Daemon;
 pub const FIX: &str = "accept the traffic from and to the TUN device there; rules for the kernel's IPsec policy never match \
      (docs/deploy/firewalls.md)";
 
+pub const COUNTER_FIX: &str =
+    "look for the rule whose counter rises in `nft list ruleset` or `iptables -vnL`";
+
 impl Daemon {
     /// Registers the handler that names the chain which would drop a probe from a tunnel, or its reply.
     pub(super) fn serve_chains(&self) {
@@ -57,8 +60,13 @@ impl Daemon {
 
 /// Returns the device through which a packet from a tunnel leaves, unless it is for this node or has no route.
 pub async fn device_towards(tun: &str, source: IpAddr, destination: IpAddr) -> Option<String> {
+    device_name(neighbour(tun, source, destination).await?.0)
+}
+
+/// Like `device_towards`, but returns the device's index and the next hop.
+pub async fn neighbour(tun: &str, source: IpAddr, destination: IpAddr) -> Option<(u32, IpAddr)> {
     match Netlink::open().ok()?.next_hop(device_index(tun)?, source, destination).await.ok()? {
-        NextHop::Neighbour { link, .. } => device_name(link),
+        NextHop::Neighbour { link, address } => Some((link, address)),
         NextHop::Local | NextHop::None => None,
     }
 }

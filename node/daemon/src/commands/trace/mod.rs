@@ -7,6 +7,7 @@
 mod explain;
 mod firewall;
 mod plan;
+mod unplanned;
 mod watch;
 
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ use node_control::config::blocking;
 use node_control::{ControlResult, Handle, call};
 use node_datapath::trace::{Probe, Reply};
 use node_io::nftables::ruleset::host_addresses;
-use plan::Plan;
+use plan::{Found, Plan};
 
 use super::remote_owner;
 use crate::cluster::method;
@@ -72,7 +73,7 @@ impl Daemon {
         let (cluster, gateway, own) = (self.member()?, self.gateway.load().clone(), self.our_side());
         let (state, wanted) = (cluster.state(), request.clone());
         let found = blocking(move || plan::find(&wanted, &state, &gateway, &own)).await??;
-        let Some((record, plan)) = found else {
+        let Some(Found { record, plan, missing_child }) = found else {
             return Ok(Report::default().ending_in(plan::no_tunnel(&request)));
         };
         if plan::is_site(&record) && !admits_site {
@@ -99,7 +100,12 @@ impl Daemon {
         report.pass("tunnel", self.describe_tunnel(&record, plan.as_ref().ok()));
         let failure = match plan {
             Ok(plan) => self.follow(&plan, &mut report).await?,
-            Err(failure) => Some(self.with_refusal(failure, &record).await),
+            Err(mut failure) => {
+                if let Some(child) = missing_child {
+                    self.add_refusal(&mut failure, &record, &child).await;
+                }
+                Some(failure)
+            }
         };
         Ok(match failure {
             Some(failure) => report.ending_in(failure),
@@ -183,7 +189,8 @@ impl Daemon {
                 _ => {
                     // An ICMP error about the ESP packet may have lowered the tunnel's MTU.
                     let Some((Reply::Answer, learned)) = echo(0).await? else {
-                        report.pass("size", "not tested, because echo requests get no answer".to_owned());
+                        let why = "not tested, because echo requests are not admitted or not answered";
+                        report.pass("size", why.to_owned());
                         return Ok(None);
                     };
                     failed.push(std::mem::replace(&mut mtu, learned));

@@ -13,7 +13,6 @@ use ipsec::types::Segment;
 use node_api::error::UserError;
 use node_api::text::abridged;
 use node_api::trace::{Cause, TraceRequest};
-use node_config::networks::selector_text;
 use node_control::ControlResult;
 use node_datapath::destinations::ChildRoutes;
 use node_datapath::directory::Directory;
@@ -21,10 +20,10 @@ use node_datapath::trace::Probe;
 use node_datapath::transit::TunnelRoutes;
 use raft::state::{PeerText, State};
 
-use super::Failure;
+use super::{Failure, unplanned};
 
 /// The most peers or selectors in a message.
-const LISTED_MAX: usize = 5;
+pub const LISTED_MAX: usize = 5;
 
 pub const ROUTES_FIX: &str =
     "add the network behind the peer to `routes` of the child, or let the peer announce it";
@@ -47,8 +46,27 @@ pub struct Plan {
     pub may_be_behind_peer: bool,
 }
 
+impl Plan {
+    /// Returns whether the host has a private address, or is in a network that `local_ts` names.
+    pub fn seems_inside(&self) -> bool {
+        let host = self.probe.destination;
+        let is_private = match host {
+            IpAddr::V4(ip) => ip.is_private(),
+            IpAddr::V6(ip) => ip.is_unique_local(),
+        };
+        // Shorter prefixes, such as 0.0.0.0/1 or 2000::/3, stand for the Internet.
+        let is_named = |it: &Selector| contains(it, host) && it.as_network().is_some_and(|it| it.prefix >= 8);
+        is_private || self.child.local_ts.iter().any(is_named)
+    }
+}
+
 /// A tunnel, with the probe that it can carry.
-type Found = (Arc<IkeRecord>, Result<Plan, Failure>);
+pub struct Found {
+    pub record: Arc<IkeRecord>,
+    pub plan: Result<Plan, Failure>,
+    /// Without a plan, the configured child that would carry the probe if it were up.
+    pub missing_child: Option<String>,
+}
 
 /// Refuses the addresses that no tunnel carries. The node itself would reach them.
 pub fn check(request: &TraceRequest) -> ControlResult<()> {
@@ -109,7 +127,7 @@ pub fn find(
     let routed = records.iter().flat_map(|it| routes.destinations(state, it.spi));
     let routed = Vec::from_iter(routed.map(|it| it.selector));
     if let Some(failure) = overridden(request, &records, &routed, own) {
-        return Ok(Some((records[0].clone(), Err(failure))));
+        return Ok(Some(Found { record: records[0].clone(), plan: Err(failure), missing_child: None }));
     }
     let plans = records.iter().filter_map(|record| {
         let routed = routes.destinations(state, record.spi);
@@ -117,8 +135,8 @@ pub fn find(
         Some((priority, plan(request, record, &Vec::from_iter(routed.iter().map(|it| it.selector)), own)?))
     });
     Ok(Some(match plans.min_by_key(|(priority, plan)| (!plan.is_behind_peer, *priority)) {
-        Some((_, plan)) => (plan.record.clone(), Ok(plan)),
-        None => (records[0].clone(), Err(without_child(request, &records, gateway, &routed))),
+        Some((_, plan)) => Found { record: plan.record.clone(), plan: Ok(plan), missing_child: None },
+        None => unplanned::explain(request, &records, gateway, &routed),
     }))
 }
 
@@ -175,7 +193,9 @@ fn plan(request: &TraceRequest, record: &Arc<IkeRecord>, routed: &[Selector], ow
         let candidates = sources.iter().flat_map(|selector| {
             let invented =
                 outer_hosts(selector).filter(|it| !is_special(it) && (is_behind_peer || is_remote(*it)));
-            let chosen = preferred.iter().copied().chain(invented).filter(|_| request.from.is_none());
+            // A peer may send its replies to the gateway's outer address beside the tunnel.
+            let preferred = preferred.iter().copied().filter(|it| *it != record.path.local.ip());
+            let chosen = preferred.chain(invented).filter(|_| request.from.is_none());
             let usable = request.from.into_iter().chain(chosen).filter(|it| contains(selector, *it));
             usable.filter(|it| it.is_ipv4() == host.is_ipv4()).map(move |source| (source, *selector))
         });
@@ -226,72 +246,6 @@ pub fn no_tunnel(request: &TraceRequest) -> Failure {
     Failure { step: "tunnel", cause: Cause::NoTunnel, text, fix }
 }
 
-/// Explains why no Child SA of `records` carries the probe. `routed` are their destinations.
-fn without_child(
-    request: &TraceRequest,
-    records: &[&Arc<IkeRecord>],
-    gateway: &Gateway,
-    routed: &[Selector],
-) -> Failure {
-    let (host, connection) = (request.host, gateway.connection(&records[0].connection));
-    let children = Vec::from_iter(records.iter().flat_map(|it| live_children(it)));
-    let has_host =
-        |local: &[Selector], remote: &[Selector]| narrowest(local.iter().chain(remote), host).is_some();
-    let configured = connection
-        .into_iter()
-        .flat_map(|it| it.children.iter().map(|child| (child, it.service_addresses(gateway))));
-    let configured = Vec::from_iter(
-        configured.filter(|(it, service)| has_host(&it.local_selectors(service), &it.remote_ts)),
-    );
-    let failure = |cause, text, fix: &str| Failure { step: "selectors", cause, text, fix: fix.to_owned() };
-    if let Some((missing, _)) =
-        configured.iter().find(|(it, _)| children.iter().all(|child| child.name != it.name))
-    {
-        let text = format!("{host} belongs to the child {}, which is not up", missing.name);
-        return failure(
-            Cause::ChildMissing,
-            text,
-            "let the peer request that child, or run pontoon initiate",
-        );
-    }
-    let list = |all: &[Selector]| abridged(&Vec::from_iter(all.iter().map(selector_text)), LISTED_MAX, ", ");
-    let pairs = Vec::from_iter(
-        children.iter().map(|it| format!("{} with {}", list(&it.local_ts), list(&it.remote_ts))),
-    );
-    let pairs = if pairs.is_empty() { "no child".to_owned() } else { abridged(&pairs, LISTED_MAX, "; ") };
-    let ends = Vec::from_iter([host].into_iter().chain(request.from));
-    let of_peer = |ip: &&IpAddr| narrowest(children.iter().flat_map(|it| &it.remote_ts), **ip).is_some();
-    let unrouted = Vec::from_iter(ends.iter().filter(of_peer).map(IpAddr::to_string));
-    if !unrouted.is_empty() && ends.iter().all(|ip| narrowest(routed, *ip).is_none()) {
-        let text = format!(
-            "the peer's selectors include {}, but no route leads there through its tunnel",
-            unrouted.join(" and ")
-        );
-        return failure(Cause::NoRoute, text, ROUTES_FIX);
-    }
-    let is_included = children.iter().any(|it| has_host(&it.local_ts, &it.remote_ts));
-    if is_included && request.from.is_none() {
-        let text = format!("no probe to {host} could be chosen within them; the tunnel has {pairs}");
-        return failure(
-            Cause::OutsideSelectors,
-            text,
-            "give a source with --from, and a port if they name one",
-        );
-    }
-    let fix = if is_included {
-        "choose a port or a --from that the selectors and routes include, or add that source's network to them"
-    } else if configured.is_empty() {
-        "add the host's network to local_ts or remote_ts of a child, on both sides"
-    } else {
-        "the peer has asked for less than the gateway offers; add the host's network to the peer's selectors"
-    };
-    failure(
-        Cause::OutsideSelectors,
-        format!("the probe to {host} is outside them; the tunnel has {pairs}"),
-        fix,
-    )
-}
-
 /// Returns the identity of a peer of `segment` into whose tunnel `host` is routed.
 pub fn peer_towards(host: IpAddr, segment: Segment, state: &State, gateway: &Gateway) -> Option<String> {
     let mut routes = ChildRoutes::default();
@@ -305,7 +259,7 @@ pub fn peer_towards(host: IpAddr, segment: Segment, state: &State, gateway: &Gat
     ranks.min_by_key(|(rank, _)| *rank).map(|(_, record)| record.peer_id.to_string())
 }
 
-fn live_children(record: &IkeRecord) -> impl Iterator<Item = &ChildRecord> {
+pub fn live_children(record: &IkeRecord) -> impl Iterator<Item = &ChildRecord> {
     record.children.iter().rev().filter(|it| it.phase == ChildPhase::Live)
 }
 

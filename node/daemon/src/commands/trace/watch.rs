@@ -9,8 +9,8 @@ use node_api::error::UserError;
 use node_control::ControlResult;
 use node_datapath::trace::{Awaited, Injection, Probe, Reply};
 use node_datapath::{DatapathHandle, WorkerCommand};
-use node_io::departure::Departure;
 use node_io::nftables::ruleset::device_name;
+use node_io::sighting::PacketWatch;
 use raft::blocking::run_blocking;
 use tokio::sync::oneshot;
 
@@ -35,13 +35,16 @@ struct Watches {
 
 struct Watch {
     awaited: Arc<Awaited>,
-    departure: Departure,
+    /// For the probe and for its reply.
+    sockets: [PacketWatch; 2],
 }
 
 #[derive(Debug)]
 pub struct Seen {
     /// The node and the device through which the probe has left a kernel.
     pub departure: Option<(String, String)>,
+    /// The same for the arrival of a reply. Of several nodes, this is the tunnel's owner, which the reply reaches last.
+    pub arrival: Option<(String, String)>,
     pub reply: Option<Reply>,
     /// The gateways that have not watched, such as those of an older release.
     pub blind: Vec<String>,
@@ -78,18 +81,22 @@ impl Daemon {
             Ok(mtu) => mtu,
             Err(reason) => return Ok(Err(reason)),
         };
-        let (began, mut seen) = (Instant::now(), Seen { departure: None, reply: None, blind, mtu });
+        let (began, mut seen) =
+            (Instant::now(), Seen { departure: None, arrival: None, reply: None, blind, mtu });
         while seen.reply.is_none() && began.elapsed() < limit {
             tokio::time::sleep(POLL_INTERVAL).await;
             let mut sightings = poll().await.0;
             sightings.sort_by_key(|(node, _)| *node != self.config.name);
-            for (node, (device, reply)) in sightings {
-                seen.departure = seen.departure.or(device.map(|device| (node, device)));
+            seen.arrival = None;
+            for (node, (devices, reply)) in sightings {
+                let [departure, arrival] = devices.map(|device| Some((node.clone(), device?)));
+                seen.departure = seen.departure.or(departure);
+                seen.arrival = seen.arrival.or(arrival);
                 seen.reply = seen.reply.or(reply.and_then(|packet| probe.reply_in(&packet)));
             }
         }
         // The host may have a half-open connection although no reply has arrived.
-        if let Some(reset) = probe.reset().filter(|_| seen.reply != Some(Reply::Reset)) {
+        if let Some(reset) = probe.reset().filter(|_| matches!(seen.reply, None | Some(Reply::Answer))) {
             _ = self.inject(plan, probe, reset).await?;
         }
         Ok(Ok(seen))
@@ -116,16 +123,19 @@ impl Watches {
         if let Some(watch) = known {
             // The reply is read first, so that its probe's departure is known too.
             let reply = watch.awaited.reply.get().cloned();
-            return Ok((watch.departure.device().and_then(device_name), reply));
+            return Ok((watch.sockets.each_ref().map(|it| it.device().and_then(device_name)), reply));
         }
         if self.by_token.lock().len() >= WATCHES_MAX {
             return Err(UserError::failed("too many traces are running"));
         }
-        let departure = Departure::watch(probe.source.is_ipv4(), probe.mark())
-            .map_err(|error| UserError::failed(format!("cannot open a packet socket: {error}")))?;
+        let failed = |error| UserError::failed(format!("cannot open a packet socket: {error}"));
+        let sockets = [
+            PacketWatch::departure(probe.source.is_ipv4(), probe.mark()).map_err(failed)?,
+            PacketWatch::arrival(probe.destination, probe.successor()).map_err(failed)?,
+        ];
         let awaited = Arc::new(Awaited { probe, reply: OnceLock::new() });
         let weak = Arc::downgrade(&awaited);
-        self.by_token.lock().insert(probe.token, Arc::new(Watch { awaited, departure }));
+        self.by_token.lock().insert(probe.token, Arc::new(Watch { awaited, sockets }));
         let all = self.clone();
         tokio::spawn(async move {
             tokio::time::sleep(WATCH_TIME).await;
@@ -133,7 +143,7 @@ impl Watches {
             _ = run_blocking(move || drop(ended)).await;
         });
         self.worker.broadcast(|| WorkerCommand::AwaitReply(weak.clone())).await.map_err(|_| stopping())?;
-        Ok((None, None))
+        Ok(Sighting::default())
     }
 }
 
