@@ -169,12 +169,7 @@ impl Directory {
         self.known.clone()
     }
 
-    /// Returns whether any SA of the cluster admits the packets of `flow`.
-    pub fn carries(&self, flow: &Flow) -> bool {
-        self.carrier(flow).is_some()
-    }
-
-    /// Returns the segment of that SA.
+    /// Returns the segment of the SA that admits the packets of `flow`.
     pub fn carrier(&self, flow: &Flow) -> Option<Segment> {
         self.read().segment(flow, true)
     }

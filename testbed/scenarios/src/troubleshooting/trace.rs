@@ -223,6 +223,9 @@ fn modes(env: &TestEnv) -> Result {
             })?;
             let bob = second.only_sa("bob")?.inner()?;
             tracer.replies(&format!("alice {bob}"), &["by another tunnel"])?;
+            if steering == "announce" {
+                translated_between_tunnels(&fixture.cluster, &tracer, &second)?;
+            }
             with_rules(&[remote], "input", "meta l4proto icmp drop", || {
                 tracer.fails(
                     &format!("alice {bob}"),
@@ -233,6 +236,22 @@ fn modes(env: &TestEnv) -> Result {
         }
     }
     Ok(())
+}
+
+/// The second tunnel admits only an address to which the gateways translate the first one's.
+fn translated_between_tunnels(cluster: &Cluster, tracer: &Tracer, second: &Charon) -> Result {
+    second.connect(&Connection { remote_ts: vec![format!("{SERVER}/32")], ..Connection::client("carol") })?;
+    let probe = format!("alice {}", second.only_sa("carol")?.inner()?);
+    tracer.fails(&probe, "other-tunnel", &["unless NAT translates it", "pontoon trace carol"])?;
+    let owner = cluster.follower()?;
+    for sa in cluster.any()?.json(&["sas"])?["sas"].as_array().context("no SAs")? {
+        cluster.move_segment(sa["segment"].as_u64().context("no segment")?, owner)?;
+    }
+    let chain =
+        format!("chain c {{ type nat hook postrouting priority 90; oifname pontoon0 snat to {SERVER}; }}");
+    cluster.machine(owner).run("nft", &[&format!("add table ip partner {{ {chain}; }}")])?;
+    tracer.replies(&probe, &["by another tunnel"])?;
+    cluster.machine(owner).run("nft", &["delete table ip partner"]).map(drop)
 }
 
 /// With `snat` to the inside service address, and a full tunnel.

@@ -120,11 +120,10 @@ impl Daemon {
     ) -> ControlResult<Option<Failure>> {
         let (probe @ Probe { source, destination, .. }, peer) = (plan.probe, plan.record.path.peer.ip());
         let (node, tun) = (&self.config.name, self.tun());
-        let inside = self.config.interfaces.as_ref().map(|it| &it.inside.device);
-        // A source that is routed elsewhere may be the result of NAT.
+        // A source that is routed to the outside or into a tunnel may be the result of NAT.
         let device = device_towards(&tun, destination, source)
             .await
-            .filter(|it| plan.has_given_source && Some(it) == inside);
+            .filter(|it| plan.has_given_source && *it != tun && !self.is_only_outside(it));
         if let Some(device) = &device {
             let request = find_chain(device, Some(&tun), probe.request(0), false).await?;
             if let Some(chain) = request.or(find_chain(&tun, Some(device), probe.answer(), true).await?) {
@@ -139,8 +138,11 @@ impl Daemon {
                 }));
             }
         }
-        let untested =
-            if device.is_some() { "NAT" } else { "NAT and firewall (for that, give a host with --from)" };
+        let untested = match (&device, plan.has_given_source) {
+            (Some(_), _) => "NAT",
+            (None, true) => "NAT and firewall",
+            (None, false) => "NAT and firewall (for that, give a host with --from)",
+        };
         report.pass(
             "sent",
             format!("from {source} to {destination}, in ESP to {peer}; not tested: the source's routes, and the node's {untested}"),
@@ -150,8 +152,9 @@ impl Daemon {
         }
         let carrier = if plan.record.path.encapsulates() { "UDP port 4500" } else { "IP protocol 50" };
         let of_way = format!("that {carrier} passes to and from {peer}");
+        let other = if plan.has_given_source { "" } else { " (--from chooses another source)" };
         let of_host = format!(
-            "that {destination} is up, has a route to {source}, and that its firewall and the peer's admit the probe"
+            "that {destination} is up, has a route to {source}{other}, and that its firewall and the peer's admit the probe"
         );
         let age_s = self.esp_age_s(&plan.record);
         let seen = age_s.map_or("; this node knows of no ESP on the child".to_owned(), |it| {
@@ -194,30 +197,29 @@ impl Daemon {
             return self.not_forwarded(probe, &tun).await.map(Some);
         };
         let is_transit = *device == tun;
-        let flow = Flow::of(&probe.request(0));
-        if is_transit && flow.is_ok_and(|it| !self.worker.directory().carries(&it)) {
-            let text = format!(
-                "{host} is behind a tunnel, but none is up that carries packets from {}",
-                probe.source
-            );
-            let fix = "connect that peer, and let its selectors include the source".to_owned();
-            return Ok(Some(Failure { step: "forwarded", cause: Cause::NoRoute, text, fix }));
-        }
+        let silent_peer = if is_transit && seen.reply.is_none() && seen.arrival.is_none() {
+            match self.peer_for(&probe.request(0)).await? {
+                Some((_, peer)) => Some(shell_quoted(&peer)),
+                None => return self.not_carried(probe).await.map(Some),
+            }
+        } else {
+            None
+        };
         let elsewhere = if forwarder == node { String::new() } else { format!(" on {forwarder}") };
         let way = if is_transit { "another tunnel" } else { device };
         report.pass("forwarded", format!("by {way}{elsewhere} to {host}"));
         if let Some(reply) = seen.reply {
-            let Some(failure) = replied(plan, reply, report) else { return Ok(None) };
-            return Ok(Some(self.with_missing_route(failure, plan, device).await));
+            return Ok(match (replied(plan, reply, report), reply) {
+                (Some(failure), Reply::Error { from, .. }) if from != host => {
+                    Some(self.with_missing_route(failure, plan, device).await)
+                }
+                (failure, _) => failure,
+            });
         }
         if let Some((at, device)) = &seen.arrival {
             return Ok(Some(self.dropped_reply(probe, forwarder, at, device).await));
         }
-        if is_transit {
-            let peer = self
-                .peer_for(&probe.request(0))
-                .await?
-                .map_or("PEER".to_owned(), |(_, it)| shell_quoted(&it));
+        if let Some(peer) = silent_peer {
             let fix =
                 format!("continue with: pontoon trace {peer} {} --from {}", target(probe), probe.source);
             return Ok(Some(no_reply(Cause::OtherTunnel, " from the other tunnel", fix)));
@@ -233,6 +235,30 @@ impl Daemon {
         let fix =
             format!("check that {host} is up, and that its firewall and any on the way admit the probe");
         Ok(Some(self.with_missing_route(no_reply(Cause::HostSilent, &compared, fix), plan, device).await))
+    }
+
+    /// The probe is routed towards the tunnels and has no reply, and none of them admits it as it was sent.
+    async fn not_carried(&self, probe: Probe) -> ControlResult<Failure> {
+        let Probe { source, destination: host, .. } = probe;
+        let (cause, text, fix) = match self.peer_towards(host, None).await? {
+            None => (
+                Cause::NoRoute,
+                format!("{host} is behind a tunnel, but none is up that leads there"),
+                "connect that peer".to_owned(),
+            ),
+            Some(peer) => (
+                Cause::OtherTunnel,
+                format!(
+                    "no reply, and the tunnel of {peer} does not admit this probe from {source}, unless NAT translates it"
+                ),
+                format!(
+                    "add it to the selectors of that tunnel; with NAT, continue with: pontoon trace {} {}",
+                    shell_quoted(&peer),
+                    target(probe)
+                ),
+            ),
+        };
+        Ok(Failure { step: "forwarded", cause, text, fix })
     }
 
     /// The reply has arrived at the gateway `at` on `device`, and has reached no packet path.
@@ -258,12 +284,11 @@ impl Daemon {
 
     /// A default route takes a probe to the outside if the route to an inside network is missing. It has left through `device`.
     async fn with_missing_route(&self, mut failure: Failure, plan: &Plan, device: &str) -> Failure {
-        let (host, sides) = (plan.probe.destination, self.config.interfaces.as_ref());
-        let is_outside = sides.is_some_and(|it| it.outside.device == device && it.inside.device != device);
+        let host = plan.probe.destination;
         let hop = firewall::neighbour(&self.tun(), plan.probe.source, host).await;
         let is_on_link = hop.is_some_and(|(_, address)| address == host);
         let is_unanswered = matches!(failure.cause, Cause::HostSilent | Cause::Unreachable);
-        if is_outside && !is_on_link && is_unanswered && plan.seems_inside() {
+        if self.is_only_outside(device) && !is_on_link && is_unanswered && plan.seems_inside() {
             failure.cause = Cause::NoRoute;
             failure.text += "; the probe has left through the outside device";
             failure.fix = format!(
@@ -272,6 +297,11 @@ impl Daemon {
             );
         }
         failure
+    }
+
+    fn is_only_outside(&self, device: &str) -> bool {
+        let sides = self.config.interfaces.as_ref();
+        sides.is_some_and(|it| it.outside.device == device && it.inside.device != device)
     }
 
     /// A reply is consumed early, and a probe to the peer is put into the chosen tunnel. This predicts the way of real packets to the peer.
@@ -309,8 +339,12 @@ impl Daemon {
             .ok()
             .and_then(|it| Some((it.destination, self.worker.directory().carrier(&it)?)));
         let Some((host, segment)) = found else { return Ok(None) };
+        Ok(self.peer_towards(host, Some(segment)).await?.map(|peer| (segment, peer)))
+    }
+
+    async fn peer_towards(&self, host: IpAddr, segment: Option<Segment>) -> ControlResult<Option<String>> {
         let (state, gateway) = (self.member()?.state(), self.gateway.load().clone());
-        blocking(move || Some((segment, plan::peer_towards(host, segment, &state, &gateway)?))).await
+        blocking(move || plan::peer_towards(host, segment, &state, &gateway)).await
     }
 
     async fn not_forwarded(&self, probe: Probe, tun: &str) -> ControlResult<Failure> {

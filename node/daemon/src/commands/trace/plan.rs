@@ -1,7 +1,7 @@
 //! Chooses the tunnel, the Child SA, the direction and the source address of a trace.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use crypto::rng::{OsRng, Rng as _};
@@ -30,6 +30,12 @@ pub const ROUTES_FIX: &str =
 
 /// The first dynamic port (RFC 6335, 6).
 const DYNAMIC_PORTS: u16 = 49_152;
+
+/// Sources that a default route includes and that no host has (RFC 5737 and RFC 3849).
+const INTERNET_HOSTS: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1)),
+];
 
 #[derive(Debug)]
 pub struct Plan {
@@ -136,7 +142,7 @@ pub fn find(
     });
     Ok(Some(match plans.min_by_key(|(priority, plan)| (!plan.is_behind_peer, *priority)) {
         Some((_, plan)) => Found { record: plan.record.clone(), plan: Ok(plan), missing_child: None },
-        None => unplanned::explain(request, &records, gateway, &routed),
+        None => unplanned::explain(request, &records, gateway, &routed)?,
     }))
 }
 
@@ -192,9 +198,10 @@ fn plan(request: &TraceRequest, record: &Arc<IkeRecord>, routed: &[Selector], ow
         let preferred = if is_behind_peer { &own.sources } else { &record.inner_addresses };
         let candidates = sources.iter().flat_map(|selector| {
             let invented =
-                outer_hosts(selector).filter(|it| !is_special(it) && (is_behind_peer || is_remote(*it)));
-            // A peer may send its replies to the gateway's outer address beside the tunnel.
-            let preferred = preferred.iter().copied().filter(|it| *it != record.path.local.ip());
+                sample_hosts(selector).filter(|it| !is_special(it) && is_remote(*it) != is_behind_peer);
+            // A peer may send its replies beside the tunnel if they are for the address that it has dialled.
+            let is_dialled = |it: &IpAddr| *it == record.path.local.ip() && !record.path.we_behind_nat;
+            let preferred = preferred.iter().copied().filter(move |it| !is_dialled(it));
             let chosen = preferred.chain(invented).filter(|_| request.from.is_none());
             let usable = request.from.into_iter().chain(chosen).filter(|it| contains(selector, *it));
             usable.filter(|it| it.is_ipv4() == host.is_ipv4()).map(move |source| (source, *selector))
@@ -246,16 +253,22 @@ pub fn no_tunnel(request: &TraceRequest) -> Failure {
     Failure { step: "tunnel", cause: Cause::NoTunnel, text, fix }
 }
 
-/// Returns the identity of a peer of `segment` into whose tunnel `host` is routed.
-pub fn peer_towards(host: IpAddr, segment: Segment, state: &State, gateway: &Gateway) -> Option<String> {
+/// Returns the identity of a peer into whose tunnel `host` is routed, in `segment` or in any.
+pub fn peer_towards(
+    host: IpAddr,
+    segment: Option<Segment>,
+    state: &State,
+    gateway: &Gateway,
+) -> Option<String> {
     let mut routes = ChildRoutes::default();
     routes.update(gateway);
-    let ranks = state.records().filter(|it| it.segment() == segment).filter_map(|record| {
-        let routed = routes.destinations(state, record.spi);
-        let rank =
-            routed.iter().filter_map(|it| Some((narrowest([&it.selector], host)?, it.priority))).min()?;
-        Some((rank, record))
-    });
+    let ranks =
+        state.records().filter(|it| segment.is_none_or(|one| it.segment() == one)).filter_map(|record| {
+            let routed = routes.destinations(state, record.spi);
+            let rank =
+                routed.iter().filter_map(|it| Some((narrowest([&it.selector], host)?, it.priority))).min()?;
+            Some((rank, record))
+        });
     ranks.min_by_key(|(rank, _)| *rank).map(|(_, record)| record.peer_id.to_string())
 }
 
@@ -272,12 +285,15 @@ fn narrowest<'a>(selectors: impl IntoIterator<Item = &'a Selector>, ip: IpAddr) 
     selectors.into_iter().filter(|it| contains(it, ip)).map(|it| number(it.end) - number(it.start)).min()
 }
 
-/// Returns the first and the last host of a selector. One of all addresses suggests none.
-fn outer_hosts(selector: &Selector) -> impl Iterator<Item = IpAddr> {
+/// Returns the first and the last host of a selector. One that starts with the unspecified address stands for the Internet.
+fn sample_hosts(selector: &Selector) -> impl Iterator<Item = IpAddr> {
+    if selector.start.is_unspecified() {
+        return INTERNET_HOSTS.into_iter();
+    }
     let (start, end) = (number(selector.start), number(selector.end));
     let margin = u128::from(end - start > 1);
     let address = |it: u128| {
         if selector.start.is_ipv4() { IpAddr::V4((it as u32).into()) } else { IpAddr::V6(it.into()) }
     };
-    [start + margin, end - margin].map(address).into_iter().filter(|_| !selector.start.is_unspecified())
+    [start + margin, end - margin].map(address).into_iter()
 }

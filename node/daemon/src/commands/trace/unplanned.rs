@@ -6,9 +6,11 @@ use std::sync::Arc;
 use ipsec::esp::flow::protocol::{ICMP, ICMPV6, TCP};
 use ipsec::policy::{Gateway, Selector};
 use ipsec::record::{ChildRecord, IkeRecord};
+use node_api::error::UserError;
 use node_api::text::abridged;
 use node_api::trace::{Cause, TraceRequest};
 use node_config::networks::selector_text;
+use node_control::ControlResult;
 
 use super::Failure;
 use super::plan::{Found, LISTED_MAX, ROUTES_FIX, contains, live_children};
@@ -30,7 +32,7 @@ pub fn explain(
     records: &[&Arc<IkeRecord>],
     gateway: &Gateway,
     routed: &[Selector],
-) -> Found {
+) -> ControlResult<Found> {
     let (record, host) = (records[0].clone(), request.host);
     let live = Vec::from_iter(records.iter().flat_map(|it| live_children(it)));
     let outer = [record.path.peer.ip()];
@@ -45,6 +47,7 @@ pub fn explain(
     let is_down = |name: &String| live.iter().all(|it| it.name != *name);
     let missing = configured.iter().find(|(name, fit)| *fit == Fit::Source && is_down(name));
     let missing_child = missing.map(|(name, _)| (*name).clone());
+    let best = configured.iter().map(|(_, fit)| *fit).max().unwrap_or(Fit::Nothing);
     let failure = match &missing_child {
         Some(child) => Failure {
             step: "selectors",
@@ -52,11 +55,9 @@ pub fn explain(
             text: format!("{host} belongs to the child {child}, which is not up"),
             fix: "let the peer request that child, or run pontoon initiate".to_owned(),
         },
-        None => unrouted(request, &live, routed).unwrap_or_else(|| {
-            outside(request, &live, configured.iter().map(|(_, fit)| *fit).max().unwrap_or(Fit::Nothing))
-        }),
+        None => unrouted(request, &live, routed).map_or_else(|| outside(request, &live, best), Ok)?,
     };
-    Found { record, plan: Err(failure), missing_child }
+    Ok(Found { record, plan: Err(failure), missing_child })
 }
 
 fn fit(request: &TraceRequest, local: &[Selector], remote: &[Selector]) -> Fit {
@@ -98,8 +99,8 @@ fn unrouted(request: &TraceRequest, live: &[&ChildRecord], routed: &[Selector]) 
     })
 }
 
-/// `configured` is the best fit among the children of the connection.
-fn outside(request: &TraceRequest, live: &[&ChildRecord], configured: Fit) -> Failure {
+/// `configured` is the best fit among the children of the connection. Fails if the selectors are not the reason.
+fn outside(request: &TraceRequest, live: &[&ChildRecord], configured: Fit) -> ControlResult<Failure> {
     let negotiated = live.iter().map(|it| fit(request, &it.local_ts, &it.remote_ts)).max();
     let fix = match configured.max(negotiated.unwrap_or(Fit::Nothing)) {
         Fit::Nothing => "add the host's network to local_ts or remote_ts of a child, on both sides",
@@ -111,14 +112,21 @@ fn outside(request: &TraceRequest, live: &[&ChildRecord], configured: Fit) -> Fa
         Fit::Source if negotiated < Some(Fit::Source) => {
             "the peer has asked for less than the gateway offers; add what is missing to the peer's selectors"
         }
-        Fit::Source => "give a source with --from that the selectors and the routes include",
+        Fit::Source => {
+            let what = format!(
+                "the tunnel includes {}, but the probe has no suitable source; nothing was sent",
+                request.host
+            );
+            return Err(UserError::usage(what)
+                .hint("give --from an address at the tunnel's other end, within its selectors and routes"));
+        }
     };
     let list = |all: &[Selector]| abridged(&Vec::from_iter(all.iter().map(selector_text)), LISTED_MAX, ", ");
     let pairs =
         Vec::from_iter(live.iter().map(|it| format!("{} with {}", list(&it.local_ts), list(&it.remote_ts))));
     let pairs = if pairs.is_empty() { "no child".to_owned() } else { abridged(&pairs, LISTED_MAX, "; ") };
     let text = format!("they admit no such probe to {}; the tunnel has {pairs}", request.host);
-    Failure { step: "selectors", cause: Cause::OutsideSelectors, text, fix: fix.to_owned() }
+    Ok(Failure { step: "selectors", cause: Cause::OutsideSelectors, text, fix: fix.to_owned() })
 }
 
 #[cfg(test)]
