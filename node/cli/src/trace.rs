@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use node_api::admin::ApiRole;
 use node_api::error::{Exit, UserError};
 use node_api::rows;
 use node_api::trace::{Cause, IS_SITE, Trace, TraceRequest};
@@ -32,11 +33,8 @@ pub fn execute(TraceArgs { peer, host, from }: TraceArgs, context: &Context) -> 
     let request = TraceRequest { peer, host, port, from };
     let any_peer = || context.slow_call(call::TraceSite(request.clone()), TIMEOUT);
     // The socket has every role, and a refused call would leave an audit record.
-    let first = if context.global.remote.api.is_none() {
-        any_peer()
-    } else {
-        context.slow_call(call::Trace(request.clone()), TIMEOUT)
-    };
+    let is_admin = context.global.remote.api.is_none() || context.call(call::Whoami)?.role == ApiRole::Admin;
+    let first = if is_admin { any_peer() } else { context.slow_call(call::Trace(request.clone()), TIMEOUT) };
     let trace = match first {
         Err(error) if error.what == IS_SITE => any_peer(),
         Err(error) if is_unknown_request(&error) => {

@@ -223,6 +223,12 @@ fn modes(env: &TestEnv) -> Result {
             })?;
             let bob = second.only_sa("bob")?.inner()?;
             tracer.replies(&format!("alice {bob}"), &["by another tunnel"])?;
+            let used = [bob, fixture.inner()?].map(|it| it.to_string());
+            let free = (1..4)
+                .map(|it| format!("10.99.0.{it}"))
+                .find(|it| !used.contains(it))
+                .context("no free address")?;
+            tracer.fails(&format!("alice {free}"), "no-route", &["a client of the pool"])?;
             if steering == "announce" {
                 translated_between_tunnels(&fixture.cluster, &tracer, &second)?;
             }

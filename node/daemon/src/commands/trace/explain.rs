@@ -24,7 +24,7 @@ use node_io::netlink::{Netlink, NetlinkError};
 use node_io::nftables::ruleset::{device_index, device_name};
 
 use super::firewall::{self, device_towards, find_chain};
-use super::plan::{self, Plan};
+use super::plan::{self, Destination, Plan};
 use super::watch::Seen;
 use super::{FURTHER_TIMEOUT, Failure, REPLY_TIMEOUT, Report};
 use crate::commands::POLL_INTERVAL;
@@ -197,19 +197,20 @@ impl Daemon {
             return self.not_forwarded(probe, &tun).await.map(Some);
         };
         let is_transit = *device == tun;
-        let silent_peer = if is_transit && seen.reply.is_none() && seen.arrival.is_none() {
-            match self.peer_for(&probe.request(0)).await? {
-                Some((_, peer)) => Some(shell_quoted(&peer)),
-                None => return self.not_carried(probe).await.map(Some),
-            }
-        } else {
-            None
-        };
+        if is_transit && seen.reply.is_none() && seen.arrival.is_none() {
+            return self.silent_transit(probe, report).await.map(Some);
+        }
         let elsewhere = if forwarder == node { String::new() } else { format!(" on {forwarder}") };
         let way = if is_transit { "another tunnel" } else { device };
         report.pass("forwarded", format!("by {way}{elsewhere} to {host}"));
         if let Some(reply) = seen.reply {
             return Ok(match (replied(plan, reply, report), reply) {
+                (Some(failure), Reply::Error { .. }) if is_transit => {
+                    match self.destination_of(&probe.request(0)).await? {
+                        (Some(Destination::Down(name)), _) => Some(tunnel_down(host, &name)),
+                        _ => Some(failure),
+                    }
+                }
                 (Some(failure), Reply::Error { from, .. }) if from != host => {
                     Some(self.with_missing_route(failure, plan, device).await)
                 }
@@ -218,11 +219,6 @@ impl Daemon {
         }
         if let Some((at, device)) = &seen.arrival {
             return Ok(Some(self.dropped_reply(probe, forwarder, at, device).await));
-        }
-        if let Some(peer) = silent_peer {
-            let fix =
-                format!("continue with: pontoon trace {peer} {} --from {}", target(probe), probe.source);
-            return Ok(Some(no_reply(Cause::OtherTunnel, " from the other tunnel", fix)));
         }
         let compared = match answers_node(probe, device).await {
             Ok(true) => {
@@ -237,28 +233,30 @@ impl Daemon {
         Ok(Some(self.with_missing_route(no_reply(Cause::HostSilent, &compared, fix), plan, device).await))
     }
 
-    /// The probe is routed towards the tunnels and has no reply, and none of them admits it as it was sent.
-    async fn not_carried(&self, probe: Probe) -> ControlResult<Failure> {
-        let Probe { source, destination: host, .. } = probe;
-        let (cause, text, fix) = match self.peer_towards(host, None).await? {
-            None => (
-                Cause::NoRoute,
-                format!("{host} is behind a tunnel, but none is up that leads there"),
-                "connect that peer".to_owned(),
-            ),
-            Some(peer) => (
-                Cause::OtherTunnel,
-                format!(
+    /// The probe is routed towards the tunnels, and has no reply.
+    async fn silent_transit(&self, probe: Probe, report: &mut Report) -> ControlResult<Failure> {
+        let (Probe { source, destination: host, .. }, target) = (probe, target(probe));
+        Ok(match self.destination_of(&probe.request(0)).await? {
+            (None, _) => tunnel_down(host, "a peer"),
+            (Some(Destination::Down(name)), _) => tunnel_down(host, &name),
+            (Some(Destination::Peer(peer)), Some(_)) => {
+                report.pass("forwarded", format!("by another tunnel to {host}"));
+                let fix =
+                    format!("continue with: pontoon trace {} {target} --from {source}", shell_quoted(&peer));
+                no_reply(Cause::OtherTunnel, " from the other tunnel", fix)
+            }
+            (Some(Destination::Peer(peer)), None) => Failure {
+                step: "forwarded",
+                cause: Cause::OtherTunnel,
+                text: format!(
                     "no reply, and the tunnel of {peer} does not admit this probe from {source}, unless NAT translates it"
                 ),
-                format!(
-                    "add it to the selectors of that tunnel; with NAT, continue with: pontoon trace {} {}",
-                    shell_quoted(&peer),
-                    target(probe)
+                fix: format!(
+                    "add it to the selectors of that tunnel; with NAT, continue with: pontoon trace {} {target}",
+                    shell_quoted(&peer)
                 ),
-            ),
-        };
-        Ok(Failure { step: "forwarded", cause, text, fix })
+            },
+        })
     }
 
     /// The reply has arrived at the gateway `at` on `device`, and has reached no packet path.
@@ -320,11 +318,8 @@ impl Daemon {
         } else {
             (probe.answer(), probe.source)
         };
-        let other = self.peer_for(&packet).await?;
-        let other = other.filter(|(segment, peer)| {
-            *segment != plan.record.segment() && *peer != plan.record.peer_id.to_string()
-        });
-        Ok(other.map(|(_, peer)| Failure {
+        let other = self.other_peer(plan, &packet).await?;
+        Ok(other.map(|peer| Failure {
             step,
             cause: Cause::OtherTunnel,
             text: format!("packets to {remote} take the tunnel of {peer}"),
@@ -333,18 +328,22 @@ impl Daemon {
         }))
     }
 
-    /// Returns the segment and the peer of the tunnel that carries `packet`.
-    async fn peer_for(&self, packet: &[u8]) -> ControlResult<Option<(Segment, String)>> {
-        let found = Flow::of(packet)
-            .ok()
-            .and_then(|it| Some((it.destination, self.worker.directory().carrier(&it)?)));
-        let Some((host, segment)) = found else { return Ok(None) };
-        Ok(self.peer_towards(host, Some(segment)).await?.map(|peer| (segment, peer)))
+    /// Returns the peer whose tunnel carries `packet`, unless it is that of `plan`.
+    pub(super) async fn other_peer(&self, plan: &Plan, packet: &[u8]) -> ControlResult<Option<String>> {
+        Ok(match self.destination_of(packet).await? {
+            (Some(Destination::Peer(peer)), Some(segment)) if segment != plan.record.segment() => {
+                Some(peer).filter(|it| *it != plan.record.peer_id.to_string())
+            }
+            _ => None,
+        })
     }
 
-    async fn peer_towards(&self, host: IpAddr, segment: Option<Segment>) -> ControlResult<Option<String>> {
+    /// Also returns the segment of the tunnel that admits `packet`.
+    async fn destination_of(&self, packet: &[u8]) -> ControlResult<(Option<Destination>, Option<Segment>)> {
+        let Ok(flow) = Flow::of(packet) else { return Ok((None, None)) };
+        let (host, segment) = (flow.destination, self.worker.directory().carrier(&flow));
         let (state, gateway) = (self.member()?.state(), self.gateway.load().clone());
-        blocking(move || plan::peer_towards(host, segment, &state, &gateway)).await
+        blocking(move || (plan::destination_of(host, segment, &state, &gateway), segment)).await
     }
 
     async fn not_forwarded(&self, probe: Probe, tun: &str) -> ControlResult<Failure> {
@@ -447,6 +446,16 @@ impl Daemon {
         let stats = record.children.iter().filter_map(|it| self.worker.known_stats(it.spi_in));
         let last = stats.map(|it| it.last_inbound_ms.load(Relaxed)).max().filter(|it| *it > 0)?;
         Some(SystemClock.now().since(Millis(last)) / 1_000)
+    }
+}
+
+fn tunnel_down(host: IpAddr, name: &str) -> Failure {
+    let text = format!("{host} belongs to {name}, and no tunnel for it is up");
+    Failure {
+        step: "forwarded",
+        cause: Cause::NoRoute,
+        text,
+        fix: "connect that peer; `pontoon diagnose` shows its attempts".to_owned(),
     }
 }
 

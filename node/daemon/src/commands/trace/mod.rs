@@ -140,6 +140,20 @@ impl Daemon {
             if seen.reply.is_none() && !seen.blind.is_empty() {
                 failure.text += &format!(" ({} did not take part)", seen.blind.join(", "));
             }
+            if plan.is_behind_peer
+                && let Some(peer) = self.other_peer(plan, &plan.probe.request(0)).await?
+            {
+                failure.fix = format!(
+                    "real packets take the tunnel of {peer}, so trace that peer; for this one, {}",
+                    failure.fix
+                );
+            }
+            if seen.reply.is_none() && plan::INTERNET_HOSTS.contains(&plan.probe.source) {
+                failure.fix = format!(
+                    "{} is a placeholder, so repeat with a real host as --from; or {}",
+                    plan.probe.source, failure.fix
+                );
+            }
             if !plan.is_behind_peer
                 && plan.may_be_behind_peer
                 && seen.reply.is_none()

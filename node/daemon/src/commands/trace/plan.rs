@@ -32,7 +32,7 @@ pub const ROUTES_FIX: &str =
 const DYNAMIC_PORTS: u16 = 49_152;
 
 /// Sources that a default route includes and that no host has (RFC 5737 and RFC 3849).
-const INTERNET_HOSTS: [IpAddr; 2] = [
+pub const INTERNET_HOSTS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1)),
 ];
@@ -253,23 +253,44 @@ pub fn no_tunnel(request: &TraceRequest) -> Failure {
     Failure { step: "tunnel", cause: Cause::NoTunnel, text, fix }
 }
 
-/// Returns the identity of a peer into whose tunnel `host` is routed, in `segment` or in any.
-pub fn peer_towards(
+/// The destination of packets that are routed towards the tunnels.
+pub enum Destination {
+    /// The identity of a connected peer.
+    Peer(String),
+    /// The connection or pool that the configuration gives the address to, and that has no tunnel for it.
+    Down(String),
+}
+
+/// Returns where the narrowest route to `host` leads. A tunnel that is up wins a tie. `segment` is that of its tunnel, if known.
+pub fn destination_of(
     host: IpAddr,
     segment: Option<Segment>,
     state: &State,
     gateway: &Gateway,
-) -> Option<String> {
+) -> Option<Destination> {
     let mut routes = ChildRoutes::default();
     routes.update(gateway);
-    let ranks =
-        state.records().filter(|it| segment.is_none_or(|one| it.segment() == one)).filter_map(|record| {
-            let routed = routes.destinations(state, record.spi);
-            let rank =
-                routed.iter().filter_map(|it| Some((narrowest([&it.selector], host)?, it.priority))).min()?;
-            Some((rank, record))
-        });
-    ranks.min_by_key(|(rank, _)| *rank).map(|(_, record)| record.peer_id.to_string())
+    let ranks = state.records().filter_map(|record| {
+        let routed = routes.destinations(state, record.spi);
+        let (size, priority) =
+            routed.iter().filter_map(|it| Some((narrowest([&it.selector], host)?, it.priority))).min()?;
+        Some((size, priority, record))
+    });
+    let ranks = Vec::from_iter(ranks);
+    let sites = gateway.connections.iter().filter_map(|connection| {
+        let routed = connection.children.iter().flat_map(|it| connection.destinations(it, gateway.dialect));
+        Some((narrowest(&Vec::from_iter(routed), host)?, format!("the connection {}", connection.name)))
+    });
+    // A client has a single address.
+    let pools = gateway.pools.iter().filter(|pool| pool.addresses.iter().any(|it| it.contains(host)));
+    let configured = sites.chain(pools.map(|pool| (0, format!("a client of the pool {}", pool.name)))).min();
+    if let Some((_, name)) = configured.filter(|(narrow, _)| ranks.iter().all(|(size, ..)| size > narrow)) {
+        return Some(Destination::Down(name));
+    }
+    let rank = |(size, priority, record): &&(u128, u32, &Arc<IkeRecord>)| {
+        (Some(record.segment()) != segment, *size, *priority)
+    };
+    ranks.iter().min_by_key(rank).map(|(.., record)| Destination::Peer(record.peer_id.to_string()))
 }
 
 pub fn live_children(record: &IkeRecord) -> impl Iterator<Item = &ChildRecord> {

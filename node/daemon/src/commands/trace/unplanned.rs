@@ -13,7 +13,7 @@ use node_config::networks::selector_text;
 use node_control::ControlResult;
 
 use super::Failure;
-use super::plan::{Found, LISTED_MAX, ROUTES_FIX, contains, live_children};
+use super::plan::{Found, LISTED_MAX, ROUTES_FIX, contains, is_special, live_children};
 
 /// How much of a request the selectors of a child include. Each value implies those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -91,10 +91,14 @@ fn unrouted(request: &TraceRequest, live: &[&ChildRecord], routed: &[Selector]) 
     (!remote.is_empty() && !is_routed).then(|| Failure {
         step: "selectors",
         cause: Cause::NoRoute,
-        text: format!(
-            "the peer's selectors include {}, but no route leads there through its tunnel",
-            remote.join(" and ")
-        ),
+        text: if routed.iter().all(|it| is_special(&it.start) && !it.start.is_unspecified()) {
+            "no network is routed into this tunnel; `pontoon routes` lists the learned ones".to_owned()
+        } else {
+            format!(
+                "the peer's selectors include {}, but no route leads there through its tunnel",
+                remote.join(" and ")
+            )
+        },
         fix: ROUTES_FIX.to_owned(),
     })
 }
