@@ -125,8 +125,7 @@ struct Nodes {
     eligible: BTreeSet<NodeId>,
     /// Eligible nodes that can accept more segments now.
     ready: BTreeSet<NodeId>,
-    /// Those of them whose disks are not slow, or else all.
-    quick: BTreeSet<NodeId>,
+    slow: BTreeSet<NodeId>,
     failed_moves: BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -155,10 +154,14 @@ impl Nodes {
             voters().filter(|member| Some(rank(member)) == best).map(|member| member.id).collect();
         let able = |node: &NodeId| view.liveness.is_available(state, *node, LAG_ENTRIES_MAX);
         let ready: BTreeSet<NodeId> = eligible.iter().copied().filter(able).collect();
-        let quick =
-            Some(&ready - &view.liveness.slow).filter(|it| !it.is_empty()).unwrap_or_else(|| ready.clone());
         let alive = alive.iter().map(|member| member.id).collect();
-        Nodes { alive, eligible, ready, quick, failed_moves: view.liveness.failed_moves.clone() }
+        let Liveness { slow, failed_moves, .. } = view.liveness;
+        Nodes { alive, eligible, ready, slow: slow.clone(), failed_moves: failed_moves.clone() }
+    }
+
+    /// Leaves out the nodes with slow disks, unless none remains. They would serve a segment only after several flushes.
+    fn quickest(&self, among: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        if among.is_subset(&self.slow) { among } else { &among - &self.slow }
     }
 
     /// Returns the ready nodes to which moves from `owner` do not fail.
@@ -243,17 +246,16 @@ impl Planner {
         }
     }
 
-    /// Places a silent owner's segments on their standbys, which hold the mirrored state. A node with a slow disk would
-    /// serve them only after several flushes.
+    /// Places a silent owner's segments on their standbys, which hold the mirrored state.
     fn take_over(&mut self, nodes: &Nodes) {
         for at in 0..self.entries.len() {
             let entry = &self.entries[at];
             if entry.owner.is_none_or(|owner| nodes.alive.contains(&owner)) {
                 continue;
             }
-            let standby = entry.grant.standby.filter(|node| nodes.quick.contains(node));
+            let standby = entry.grant.standby.filter(|node| nodes.ready.contains(node));
             let to = standby
-                .or_else(|| self.least_loaded(&nodes.quick))
+                .or_else(|| self.least_loaded(&nodes.quickest(nodes.ready.clone())))
                 .or_else(|| self.least_loaded(&nodes.eligible));
             if let Some(to) = to {
                 self.put(at, to, MoveReason::Silent, Cause::NodeSilent);
@@ -379,7 +381,8 @@ fn standbys(state: &State, nodes: &Nodes) -> Vec<SetStandby> {
         of_owner.iter().map(|(&owner, segments)| (owner, segments.len() * Segment::COUNT)).collect();
     let mut wrong: BTreeMap<Option<NodeId>, Vec<(Segment, Epoch)>> = BTreeMap::new();
     for (owner, segments) in of_owner {
-        let others: Vec<NodeId> = nodes.eligible.iter().copied().filter(|&node| node != owner).collect();
+        let others = nodes.eligible.iter().copied().filter(|&node| node != owner).collect();
+        let others = Vec::from_iter(nodes.quickest(others));
         let chosen = spread(&segments, &others, &all);
         for (&(segment, grant), standby) in segments.iter().zip(chosen) {
             if let Some(standby) = standby {

@@ -60,7 +60,7 @@ pub const PATIENCE_MS: u64 = 32_000;
 pub struct Judgement {
     /// The members that were blamed recently, or whose link to the leader fails. They get no segments and no leadership.
     pub suspects: BTreeSet<NodeId>,
-    /// The peers with `Symptoms::SOMEWHAT_SLOW`. A takeover prefers other targets.
+    /// The members with `Symptoms::SOMEWHAT_SLOW`. Others are preferred as standbys.
     pub slow: BTreeSet<NodeId>,
     /// The blamed members that run, and whose fault has lasted.
     pub faulty: BTreeMap<NodeId, Fault>,
@@ -369,7 +369,9 @@ impl Judge {
             let loss = peer.symptoms().only(Symptoms::ANY_LOSS);
             judgement.losses.extend(peer.report(self.round).map(|_| (node, loss)));
         }
-        judgement.own = Symptoms(self.report.symptoms).only(Symptoms::OWN);
+        let own = Symptoms(self.report.symptoms);
+        judgement.slow.extend(own.any(Symptoms::SOMEWHAT_SLOW).then_some(self.me));
+        judgement.own = own.only(Symptoms::OWN);
 
         // A node sends no probes while it is down or starting.
         let reports: Vec<&NodeReport> = self.peers.values().filter_map(|it| it.report(self.round)).collect();
