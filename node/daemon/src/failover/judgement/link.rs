@@ -15,7 +15,7 @@ const REORDERED: u32 = 8;
 /// A link with this many losses among its last probes is lossy. That is one in seven.
 const LOSSY: (u32, u32) = (8, 56);
 
-/// So is one that has lost this many of the remembered probes besides its longest burst: small ones, and large ones.
+/// So is one that has lost this many of the remembered probes besides its longest burst that has ended: small ones, and large ones.
 const MOSTLY_LOST: u32 = 30;
 const LARGE_LOST: u32 = 3;
 
@@ -158,7 +158,14 @@ impl Link {
         // A run of missing probes counts twice at most: a burst is the lease's concern.
         let losses = small & !(small >> 1 & small >> 2);
         let recent_losses = (losses & counted & !(u128::MAX << LOSSY.1)).count_ones();
-        let is_lossy = recent_losses >= LOSSY.0 || besides_longest_run(small & counted, 1) >= MOSTLY_LOST;
+        // One probe that arrives by chance does not end a burst.
+        let has_resumed = missing.trailing_zeros() >= REORDERED;
+        let lost = if has_resumed {
+            besides_longest_run(small & counted, 1)
+        } else {
+            (small & counted).count_ones()
+        };
+        let is_lossy = recent_losses >= LOSSY.0 || lost >= MOSTLY_LOST;
         // A link that loses small probes loses large ones too.
         let loses_large =
             besides_longest_run(large & counted, LARGE_ROUNDS) >= LARGE_LOST + losses.count_ones() / 2;
@@ -199,7 +206,7 @@ mod tests {
         let (lossy, large) = (S::LOSS_IN | small, S::LARGE_UDP_IN | more);
         let burst: Arrives = |round| (!(160..185).contains(&round)).then_some(round);
         // The small probes, the large ones, and the symptoms without and with congestion.
-        let cases: [(&str, Arrives, Arrives, [Symptoms; 2]); 13] = [
+        let cases: [(&str, Arrives, Arrives, [Symptoms; 2]); 14] = [
             ("all arrive", Some, Some, [S::NONE; 2]),
             ("out of order", |round| Some(round ^ 3), Some, [S::NONE; 2]),
             ("a burst", burst, burst, [S::NONE; 2]),
@@ -208,6 +215,12 @@ mod tests {
             ("one in 20", |round| (round % 20 != 0).then_some(round), Some, [small; 2]),
             ("one in 4", |round| (round % 4 != 0).then_some(round), Some, [lossy, small]),
             ("29 in 30", |round| (round % 30 == 0).then_some(round), Some, [lossy, small]),
+            (
+                "all but one",
+                |round| (round < 70 || round == 190).then_some(round),
+                Some,
+                [S::LOSS_IN, S::NONE],
+            ),
             ("one large in 4", Some, |round| (round % 16 != 0).then_some(round), [large, more]),
             ("the last large ones", Some, |round| (round < 120).then_some(round), [large, more]),
             ("no large ones", Some, |_| None, [large; 2]),
