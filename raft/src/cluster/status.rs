@@ -10,6 +10,8 @@ use crate::timing::Timing;
 use crate::transport::{Lane, LinkError};
 use crate::types::LogActivity;
 
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
 impl Cluster {
     /// An echo of this length exceeds what Ethernet carries, so that a segment is as large as the MTU of both ends allows.
     pub const LARGE_ECHO_LEN: usize = 2_000;
@@ -38,6 +40,14 @@ impl Cluster {
             received_bytes: inner.received_bytes(),
             writes: inner.raft.writes.waiting(),
             proposals: inner.progress.proposals.waiting().filter(|_| !is_transferring),
+        }
+    }
+
+    /// Waits until one of the log's pending writes has completed, if there are any.
+    pub async fn until_flush(&self) {
+        let pending = self.inner.raft.writes.waiting();
+        while pending.is_some() && self.inner.raft.writes.waiting() == pending {
+            tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
         }
     }
 

@@ -27,8 +27,8 @@ use self::run::{Run, Shard};
 use crate::suite::{Selection, Suite};
 use crate::{compose, distributions, fuzz, mutants, package, spec, tools};
 
-/// Simulations in which a majority needs a voter that has rebooted.
-const REBOOT_RUNS: [&str; 9] = [
+/// Simulations that have found a defect. In most, a majority needs a voter that has rebooted.
+const REBOOT_RUNS: [&str; 11] = [
     // The leader has restarted.
     "12039 --liveness --storm 4",
     // Its heartbeats keep a majority of five, which cannot commit.
@@ -47,6 +47,10 @@ const REBOOT_RUNS: [&str; 9] = [
     "24244 --single-fault",
     // The leader commits with a lossy voter, and does not reach a healthy one that is starting.
     "24292 --liveness --storm 4",
+    // A node that receives one probe in twenty looks healthy after each of them.
+    "25342 --single-fault",
+    // A node restarts while its disk stalls.
+    "25355 --single-fault",
 ];
 
 /// Filters for nextest. The first two can run beside other work.

@@ -102,7 +102,9 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
         .map_err(|error| UserError::failed("cannot check the replay checkpoints").why(error.to_string()))?;
     // A joining node knows all members only now. It gets no segment before it has started.
     let exchange = async { node.settings.exchange(&cluster.state(), &ctx.rpc, |_| true).await };
-    let (clocks, ()) = tokio::join!(time_sync::initial_sync(&cluster, &ctx.rpc, &clock), exchange);
+    // The others can commit the incarnation alone. With a stalled disk, this node must not attract segments.
+    let flush = cluster.until_flush();
+    let (clocks, (), ()) = tokio::join!(time_sync::initial_sync(&cluster, &ctx.rpc, &clock), exchange, flush);
     let name = me.name;
     ctx.observe.emit(Event::Incarnation { node: name.clone(), incarnation: incarnation.0 });
 
