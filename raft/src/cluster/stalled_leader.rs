@@ -1,7 +1,8 @@
 //! Finds a leader that commits nothing although its heartbeats are answered (I16).
 //!
 //! ```text
-//!   this node lacks its entries, and reaches a majority without it ──> it refuses its heartbeats and vote requests
+//!   this node lacks its entries or cannot propose its own start,
+//!   and reaches a majority without it ───────────────────────────────> it refuses its heartbeats and vote requests
 //!   entries wait or no majority confirms it, and this disk works ────> `recovery` may start a new era
 //! ```
 //!
@@ -15,6 +16,7 @@ use crate::cluster::Inner;
 use crate::cluster::recovery::reaches_majority;
 use crate::state::NodeId;
 use crate::store::LogId;
+use crate::transport::LinkError;
 
 /// A leader is ignored for this many times the wait. That covers the start of a new era by a node of low rank.
 const IGNORED_WAITS: u32 = 4;
@@ -30,21 +32,26 @@ struct Observation {
     last: Option<LogId>,
     received_bytes: u64,
     is_flushing: bool,
+    /// This node is starting, and its requests do not reach the sender of `append`.
+    is_unheard: bool,
 }
 
 /// What changes if there is progress. A new term is none: a failed transfer or campaign can re-elect the leader every second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Position {
-    leader: NodeId,
-    committed: Option<LogId>,
-    last: Option<LogId>,
-    received: u64,
+enum Awaited {
+    Entries {
+        committed: Option<LogId>,
+        last: Option<LogId>,
+        received: u64,
+    },
+    /// The commit of this node's start, to which other entries bring it no nearer.
+    Start,
 }
 
 #[derive(Debug, Default)]
 struct Watch {
-    /// The position at which this node waits for entries, and the checks that have found it.
-    waiting: Option<Position>,
+    /// The leader for which this node waits, and the checks that have found no progress.
+    waiting: Option<(NodeId, Awaited)>,
     checks: u32,
 }
 
@@ -77,8 +84,17 @@ pub async fn run(node: Weak<Inner>) {
         let patience = node.stall_patience.lock().div_duration_f32(timing.idle_check()) as u32;
         node.raft.set_commit_stalled(commits.check(waiting, writes) >= limit + patience);
 
+        let append = node.raft.take_last_append();
+        let is_unheard = match append.filter(|_| !node.progress.is_started()) {
+            Some(append) => matches!(
+                node.echo(append.leader, 0, timing.idle_check()).await,
+                Err(LinkError::Unreachable(_))
+            ),
+            None => false,
+        };
         let seen = Observation {
-            append: node.raft.take_last_append(),
+            append,
+            is_unheard,
             last: node.raft.continuity().last(),
             received_bytes: node.received_bytes(),
             is_flushing: writes.is_some(),
@@ -90,7 +106,7 @@ pub async fn run(node: Weak<Inner>) {
                 watch = Watch::default();
                 continue;
             }
-            tracing::warn!(%leader, "the leader's entries do not arrive: ignoring it");
+            tracing::warn!(%leader, "the link to the leader fails in one direction: ignoring it");
         }
         node.raft.ignore_leader(ignored);
     }
@@ -110,9 +126,13 @@ impl CommitWatch {
 impl Watch {
     /// Returns the node to ignore. `limit` is the length of the wait, in checks.
     fn check(&mut self, seen: Observation, limit: u32) -> Option<NodeId> {
-        if let Some(Position { leader, last, .. }) = self.waiting.filter(|_| self.checks >= limit) {
+        if let Some((leader, awaited)) = self.waiting.filter(|_| self.checks >= limit) {
             self.checks += 1;
-            let is_same = seen.last == last && seen.append.is_none_or(|append| append.leader == leader);
+            let still_waits = match awaited {
+                Awaited::Entries { last, .. } => seen.last == last,
+                Awaited::Start => seen.is_unheard || seen.append.is_none(),
+            };
+            let is_same = still_waits && seen.append.is_none_or(|append| append.leader == leader);
             if is_same && self.checks < limit * (1 + IGNORED_WAITS) {
                 return Some(leader);
             }
@@ -121,9 +141,14 @@ impl Watch {
         // Raft's own timeout replaces a silent leader, and a leader sends nothing more while it waits for this node's disk.
         let append = seen.append.filter(|_| !seen.is_flushing)?;
         let AppendSummary { leader, committed, .. } = append;
-        let position =
-            Position { leader, committed, last: seen.last, received: seen.received_bytes / PROGRESS_BYTES };
-        let waiting = (append.leader_last > seen.last).then_some(position);
+        let entries =
+            Awaited::Entries { committed, last: seen.last, received: seen.received_bytes / PROGRESS_BYTES };
+        let awaited = if seen.is_unheard {
+            Some(Awaited::Start)
+        } else {
+            (append.leader_last > seen.last).then_some(entries)
+        };
+        let waiting = awaited.map(|awaited| (leader, awaited));
         self.checks = if waiting.is_some() && waiting == self.waiting { self.checks + 1 } else { 0 };
         self.waiting = waiting;
         (self.checks >= limit).then_some(leader)
@@ -168,7 +193,7 @@ mod tests {
         }
         type Change = fn(&mut Observation, u64);
         // The number of checks, among 28, at which the leader is ignored.
-        let cases: [(&str, Change, u32); 10] = [
+        let cases: [(&str, Change, u32); 11] = [
             ("nothing arrives", |_, _| {}, IGNORED_WAITS * LIMIT),
             (
                 "it falls silent later",
@@ -177,6 +202,11 @@ mod tests {
             ),
             ("it falls silent at once", |it, at| it.append = it.append.filter(|_| at < 2), 0),
             ("the log is complete", |it, _| it.last = entry(99), 0),
+            (
+                "no proposal arrives",
+                |it, at| (it.last, it.is_unheard) = (entry(at / 4), true),
+                IGNORED_WAITS * LIMIT,
+            ),
             ("it commits without this node", |it, at| it.append = append(1, at / 4), 0),
             ("a stalled disk", |it, _| it.is_flushing = true, 0),
             ("a slow link", |it, at| it.received_bytes = at * 300, 0),
@@ -192,6 +222,7 @@ mod tests {
                     last: entry(7),
                     received_bytes: 0,
                     is_flushing: false,
+                    is_unheard: false,
                 };
                 change(&mut seen, *at);
                 watch.check(seen, LIMIT).is_some()
