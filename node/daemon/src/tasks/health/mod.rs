@@ -287,13 +287,15 @@ fn is_change_planned(overview: &Overview) -> bool {
 fn cluster_health(observe: &Observe, overview: &Overview, joining: bool) {
     replication::check_health(observe, overview, joining);
     paths::check_health(observe, overview);
-    // `node-faulty` reports a node that still answers probes.
-    let faulty = overview.stats.get(&overview.raft.node).map_or(&[][..], |own| &own.faulty);
+    // `node-faulty` or `link-faulty` reports a node that still runs.
+    let own = overview.stats.get(&overview.raft.node);
+    let is_running =
+        |node: u64| own.is_some_and(|it| it.faulty.contains(&node) || it.broken_links.contains(&node));
     let down: Vec<&str> = overview
         .state
         .members()
         .iter()
-        .filter(|member| !overview.is_up(member.id) && !faulty.contains(&member.id.0))
+        .filter(|member| !overview.is_up(member.id) && !is_running(member.id.0))
         .map(|member| member.name.as_str())
         .collect();
     observe.check(HealthCode::NodeDown, !down.is_empty(), || format!("no response from {}", down.join(", ")));
