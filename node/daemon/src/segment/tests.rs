@@ -287,6 +287,10 @@ async fn liveness_check_notifies_no_subscriber() {
         actor.settle(Duration::from_secs(30)).await;
         assert_eq!((actor.installed[&IKE].record().revision, actor.window_commits), (revision.next(), 0));
     }
+    // Nor do the workers keep the old copy of the record.
+    let (known, revision) = (member.worker.directory().known(), actor.installed[&IKE].record().revision);
+    until(|| known.load().as_ref().and_then(|it| Some(it.state.record(IKE)?.revision)) >= Some(revision))
+        .await;
     while let Ok(Applied::Command { touched, .. }) = applied.try_recv() {
         assert!(
             !touched

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ipsec::types::{Segment, Spi};
 use node_config::active::CurrentGateway;
@@ -25,6 +26,10 @@ use crate::segment::view::cookie_secrets;
 
 /// IKE SAs per update of the directory. Workers process packets between updates.
 const SAS_PER_BATCH: usize = 256;
+
+/// The longest time for which the workers keep a state. Liveness checks send no notification, and an old state holds a
+/// second copy of each record that they have changed.
+const STATE_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Runs until the cluster shuts down or the workers stop. Signals `filled` once the directory has all SAs. Only the holder
 /// may send from the addresses in `held`.
@@ -68,6 +73,7 @@ pub async fn run(
                 Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => sync.sync_all(&cluster.state()).await,
                 Err(RecvError::Closed) => return,
             },
+            () = tokio::time::sleep(STATE_AGE_MAX) => Ok(()),
         };
     }
 }
