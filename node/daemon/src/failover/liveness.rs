@@ -18,8 +18,6 @@ pub struct Liveness {
     pub flapping: BTreeSet<NodeId>,
     /// The nodes whose disk or links are worse than the others' (`judgement`).
     pub suspects: BTreeSet<NodeId>,
-    /// The nodes whose disks are slow, but no fault.
-    pub slow: BTreeSet<NodeId>,
     /// The segments with clients of `snat = "node"`, whose connections a move would end.
     pub pinned: BTreeSet<Segment>,
     /// The owners and targets between which planned moves fail. The leader may reach two nodes that do not reach each other.

@@ -125,7 +125,6 @@ struct Nodes {
     eligible: BTreeSet<NodeId>,
     /// Eligible nodes that can accept more segments now.
     ready: BTreeSet<NodeId>,
-    slow: BTreeSet<NodeId>,
     failed_moves: BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -153,15 +152,9 @@ impl Nodes {
         let eligible: BTreeSet<NodeId> =
             voters().filter(|member| Some(rank(member)) == best).map(|member| member.id).collect();
         let able = |node: &NodeId| view.liveness.is_available(state, *node, LAG_ENTRIES_MAX);
-        let ready: BTreeSet<NodeId> = eligible.iter().copied().filter(able).collect();
+        let ready = eligible.iter().copied().filter(able).collect();
         let alive = alive.iter().map(|member| member.id).collect();
-        let Liveness { slow, failed_moves, .. } = view.liveness;
-        Nodes { alive, eligible, ready, slow: slow.clone(), failed_moves: failed_moves.clone() }
-    }
-
-    /// Leaves out the nodes with slow disks, unless none remains. They would serve a segment only after several flushes.
-    fn quickest(&self, among: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        if among.is_subset(&self.slow) { among } else { &among - &self.slow }
+        Nodes { alive, eligible, ready, failed_moves: view.liveness.failed_moves.clone() }
     }
 
     /// Returns the ready nodes to which moves from `owner` do not fail.
@@ -255,7 +248,7 @@ impl Planner {
             }
             let standby = entry.grant.standby.filter(|node| nodes.ready.contains(node));
             let to = standby
-                .or_else(|| self.least_loaded(&nodes.quickest(nodes.ready.clone())))
+                .or_else(|| self.least_loaded(&nodes.ready))
                 .or_else(|| self.least_loaded(&nodes.eligible));
             if let Some(to) = to {
                 self.put(at, to, MoveReason::Silent, Cause::NodeSilent);
@@ -381,8 +374,7 @@ fn standbys(state: &State, nodes: &Nodes) -> Vec<SetStandby> {
         of_owner.iter().map(|(&owner, segments)| (owner, segments.len() * Segment::COUNT)).collect();
     let mut wrong: BTreeMap<Option<NodeId>, Vec<(Segment, Epoch)>> = BTreeMap::new();
     for (owner, segments) in of_owner {
-        let others = nodes.eligible.iter().copied().filter(|&node| node != owner).collect();
-        let others = Vec::from_iter(nodes.quickest(others));
+        let others: Vec<NodeId> = nodes.eligible.iter().copied().filter(|&node| node != owner).collect();
         let chosen = spread(&segments, &others, &all);
         for (&(segment, grant), standby) in segments.iter().zip(chosen) {
             if let Some(standby) = standby {

@@ -60,8 +60,6 @@ pub const PATIENCE_MS: u64 = 32_000;
 pub struct Judgement {
     /// The members that were blamed recently, or whose link to the leader fails. They get no segments and no leadership.
     pub suspects: BTreeSet<NodeId>,
-    /// The members with `Symptoms::SOMEWHAT_SLOW`. Others are preferred as standbys.
-    pub slow: BTreeSet<NodeId>,
     /// The blamed members that run, and whose fault has lasted.
     pub faulty: BTreeMap<NodeId, Fault>,
     /// The node to which the leader should transfer the leadership.
@@ -365,13 +363,10 @@ impl Judge {
         for (&node, peer) in &self.peers {
             let faults = peer.symptoms().only(Symptoms::FAULTS | Symptoms::NO_VOTE);
             judgement.peers.extend((faults != Symptoms::NONE).then_some((node, faults)));
-            judgement.slow.extend(peer.symptoms().any(Symptoms::SOMEWHAT_SLOW).then_some(node));
             let loss = peer.symptoms().only(Symptoms::ANY_LOSS);
             judgement.losses.extend(peer.report(self.round).map(|_| (node, loss)));
         }
-        let own = Symptoms(self.report.symptoms);
-        judgement.slow.extend(own.any(Symptoms::SOMEWHAT_SLOW).then_some(self.me));
-        judgement.own = own.only(Symptoms::OWN);
+        judgement.own = Symptoms(self.report.symptoms).only(Symptoms::OWN);
 
         // A node sends no probes while it is down or starting.
         let reports: Vec<&NodeReport> = self.peers.values().filter_map(|it| it.report(self.round)).collect();

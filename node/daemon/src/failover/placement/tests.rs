@@ -474,22 +474,3 @@ fn takeover_leaves_out_a_segment_without_further_epochs() {
     assert_eq!(epochs.len(), cluster.state.segments().owned_by(silent).count() - 1);
     assert!(!epochs.contains(&Epoch::MAX));
 }
-
-#[test]
-fn slow_disk_gets_a_takeover_only_while_it_is_the_standby() {
-    // The slow nodes, whether the standbys have changed since, and the targets.
-    let cases: [(&[usize], bool, &[usize]); 3] =
-        [(&[1], false, &[1, 2]), (&[1], true, &[2]), (&[0, 1, 2], true, &[1, 2])];
-    for (slow, is_settled, expected) in cases {
-        let mut cluster = TestCluster::settled(3);
-        let [slow, expected] =
-            [slow, expected].map(|it| Vec::from_iter(it.iter().map(|at| cluster.voters[*at])));
-        cluster.liveness.slow = slow.into_iter().collect();
-        if is_settled {
-            cluster.settle();
-        }
-        cluster.silence(cluster.voters[0]);
-        let targets = BTreeSet::from_iter(cluster.plan().takeovers.iter().map(|it| it.to));
-        assert_eq!(targets, BTreeSet::from_iter(expected));
-    }
-}
