@@ -452,11 +452,25 @@ impl Table {
         Ok(self.select(fragment).ok().filter(|other| peer(*other) == peer(index)).unwrap_or(index))
     }
 
-    /// Like `select`, but fails unless the result belongs to the same IKE SA as `sibling`.
+    /// Like `select`, but only among the Child SAs of the same IKE SA as `sibling`.
     pub fn select_within_ike_sa(&self, flow: &Flow, sibling: ChildSpi) -> Result<ChildIndex, DropReason> {
-        let index = self.select(flow)?;
-        let is_same = self.child(index).map(Child::ike) == self.find(sibling).map(Child::ike);
-        is_same.then_some(index).ok_or(DropReason::NoPolicy)
+        if self.own.has_sent(flow) {
+            return Err(DropReason::Nested);
+        }
+        let ike = self.find(sibling).map(Child::ike).ok_or(DropReason::NoPolicy)?;
+        let usable = self.children_of(ike).filter(|child| {
+            child.selectors.admit_outbound(flow).is_ok()
+                && child.reported != Age::Hard
+                && self.may_send_on(child)
+        });
+        let best = usable.max_by_key(|child| child.preference());
+        best.and_then(|child| self.by_spi.get(&child.installed.child.spi_in.0).copied())
+            .ok_or(DropReason::NoPolicy)
+    }
+
+    fn children_of(&self, ike: Spi) -> impl Iterator<Item = &Child> {
+        let range = (ike.segment(), ike, ChildSpi(0))..=(ike.segment(), ike, ChildSpi(u32::MAX));
+        self.by_ike.range(range).filter_map(|&(_, _, child)| self.find(child))
     }
 
     /// Make before break.
@@ -471,9 +485,7 @@ impl Table {
 
     /// Returns true if a Child SA of the IKE SA `ike` has `address` in its remote selectors, or another IKE SA of its site carries it.
     pub(super) fn is_behind(&self, ike: Spi, address: IpAddr) -> bool {
-        let range = (ike.segment(), ike, ChildSpi(0))..=(ike.segment(), ike, ChildSpi(u32::MAX));
-        let mut children = self.by_ike.range(range).filter_map(|&(_, _, child)| self.find(child));
-        children.any(|child| child.selectors.has_remote(address))
+        self.children_of(ike).any(|child| child.selectors.has_remote(address))
             || self.sites.as_ref().is_some_and(|it| it.has(ike, address))
     }
 

@@ -228,9 +228,10 @@ fn modes(env: &TestEnv) -> Result {
                 .map(|it| format!("10.99.0.{it}"))
                 .find(|it| !used.contains(it))
                 .context("no free address")?;
-            tracer.fails(&format!("alice {free}"), "no-route", &["a client of the pool"])?;
+            tracer.fails(&format!("alice {free}"), "no-route", &["belongs to the pool"])?;
             if steering == "announce" {
                 translated_between_tunnels(&fixture.cluster, &tracer, &second)?;
+                site_behind_second_tunnel(&fixture.cluster, &tracer, &second, &toml)?;
             }
             with_rules(&[remote], "input", "meta l4proto icmp drop", || {
                 tracer.fails(
@@ -258,6 +259,23 @@ fn translated_between_tunnels(cluster: &Cluster, tracer: &Tracer, second: &Charo
     cluster.machine(owner).run("nft", &[&format!("add table ip partner {{ {chain}; }}")])?;
     tracer.replies(&probe, &["by another tunnel"])?;
     cluster.machine(owner).run("nft", &["delete table ip partner"]).map(drop)
+}
+
+/// The site has one child for the inside network and one for the pool, and requests only the first.
+fn site_behind_second_tunnel(cluster: &Cluster, tracer: &Tracer, second: &Charon, toml: &str) -> Result {
+    const SITE: &str = "10.30.0.0/24";
+    let child = |name: &str, local: &str| {
+        format!("[connections.partner.children.{name}]\nlocal_ts = [\"{local}\"]\nremote_ts = [\"{SITE}\"]\n")
+    };
+    let partner = "[connections.partner]\nlocal = { id = \"gw\", auth = \"psk\" }\nremote = { id = \"partner\", auth = \"psk\" }\n";
+    // The clients' connection accepts any identity, so it comes second.
+    let sections = [partner, &child("net", NET), &child("vpn", "10.99.0.0/24"), "[connections."].concat();
+    cluster.any()?.apply(&toml.replacen("[connections.", &sections, 1))?;
+    let probe = "alice 10.30.0.5";
+    eventually(TIMEOUT, || tracer.fails(probe, "no-route", &["belongs to the connection partner"]))?;
+    let (local_ts, remote_ts) = (vec![SITE.to_owned()], vec![NET.to_owned()]);
+    second.connect(&Connection { vips: Vec::new(), local_ts, remote_ts, ..Connection::client("partner") })?;
+    tracer.fails(probe, "child-missing", &["the child vpn"])
 }
 
 /// With `snat` to the inside service address, and a full tunnel.

@@ -4,17 +4,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use ipsec::esp::{DropReason, Flow};
+use ipsec::esp::DropReason;
 use ipsec::policy::Selector;
 use ipsec::record::IkeRecord;
-use ipsec::types::{Millis, Segment};
+use ipsec::types::Millis;
 use node_api::diagnose::Attempt;
 use node_api::error::UserError;
 use node_api::output::shell_quoted;
 use node_api::text::abridged;
 use node_api::trace::Cause;
 use node_config::networks::selector_text;
-use node_control::config::blocking;
 use node_control::{ControlResult, Handle as _, call};
 use node_datapath::trace::{Probe, Reply};
 use node_io::clock::{Clock as _, SystemClock};
@@ -24,7 +23,7 @@ use node_io::netlink::{Netlink, NetlinkError};
 use node_io::nftables::ruleset::{device_index, device_name};
 
 use super::firewall::{self, device_towards, find_chain};
-use super::plan::{self, Destination, Plan};
+use super::plan::Plan;
 use super::watch::Seen;
 use super::{FURTHER_TIMEOUT, Failure, REPLY_TIMEOUT, Report};
 use crate::commands::POLL_INTERVAL;
@@ -182,9 +181,11 @@ impl Daemon {
         let tun = self.tun();
         let Some((forwarder, device)) = &seen.departure else {
             let device = device_towards(&tun, probe.source, host).await;
-            // A reset for another host comes from this node's firewall.
-            let reply =
-                seen.reply.filter(|it| *it == Reply::Answer || *it == Reply::Reset && device.is_none());
+            // A refusal for another host comes from a gateway's firewall, unless one that did not watch has forwarded the probe.
+            let is_unwatched = device.as_ref() == Some(&tun) && !seen.blind.is_empty();
+            let reply = seen
+                .reply
+                .filter(|it| is_unwatched || *it == Reply::Answer || *it == Reply::Reset && device.is_none());
             if let Some(reply) = reply {
                 let way = if device.is_none() {
                     format!("to {node} itself")
@@ -198,18 +199,21 @@ impl Daemon {
         };
         let is_transit = *device == tun;
         if is_transit && seen.reply.is_none() && seen.arrival.is_none() {
-            return self.silent_transit(probe, report).await.map(Some);
+            return self.explain_silent_transit(probe, report).await.map(Some);
         }
         let elsewhere = if forwarder == node { String::new() } else { format!(" on {forwarder}") };
         let way = if is_transit { "another tunnel" } else { device };
         report.pass("forwarded", format!("by {way}{elsewhere} to {host}"));
         if let Some(reply) = seen.reply {
             return Ok(match (replied(plan, reply, report), reply) {
-                (Some(failure), Reply::Error { .. }) if is_transit => {
-                    match self.destination_of(&probe.request(0)).await? {
-                        (Some(Destination::Down(name)), _) => Some(tunnel_down(host, &name)),
-                        _ => Some(failure),
+                (Some(mut failure), Reply::Error { .. }) if is_transit => {
+                    if let Some(name) = self.bypassed_connection(probe).await? {
+                        failure.text += &format!(
+                            "; the host belongs to the connection {name}, which has no tunnel for it"
+                        );
+                        failure.fix = format!("connect that peer; otherwise {}", failure.fix);
                     }
+                    Some(failure)
                 }
                 (Some(failure), Reply::Error { from, .. }) if from != host => {
                     Some(self.with_missing_route(failure, plan, device).await)
@@ -231,32 +235,6 @@ impl Daemon {
         let fix =
             format!("check that {host} is up, and that its firewall and any on the way admit the probe");
         Ok(Some(self.with_missing_route(no_reply(Cause::HostSilent, &compared, fix), plan, device).await))
-    }
-
-    /// The probe is routed towards the tunnels, and has no reply.
-    async fn silent_transit(&self, probe: Probe, report: &mut Report) -> ControlResult<Failure> {
-        let (Probe { source, destination: host, .. }, target) = (probe, target(probe));
-        Ok(match self.destination_of(&probe.request(0)).await? {
-            (None, _) => tunnel_down(host, "a peer"),
-            (Some(Destination::Down(name)), _) => tunnel_down(host, &name),
-            (Some(Destination::Peer(peer)), Some(_)) => {
-                report.pass("forwarded", format!("by another tunnel to {host}"));
-                let fix =
-                    format!("continue with: pontoon trace {} {target} --from {source}", shell_quoted(&peer));
-                no_reply(Cause::OtherTunnel, " from the other tunnel", fix)
-            }
-            (Some(Destination::Peer(peer)), None) => Failure {
-                step: "forwarded",
-                cause: Cause::OtherTunnel,
-                text: format!(
-                    "no reply, and the tunnel of {peer} does not admit this probe from {source}, unless NAT translates it"
-                ),
-                fix: format!(
-                    "add it to the selectors of that tunnel; with NAT, continue with: pontoon trace {} {target}",
-                    shell_quoted(&peer)
-                ),
-            },
-        })
     }
 
     /// The reply has arrived at the gateway `at` on `device`, and has reached no packet path.
@@ -326,24 +304,6 @@ impl Daemon {
             fix: "nothing, if both tunnels lead to one site; otherwise give the two peers different networks"
                 .to_owned(),
         }))
-    }
-
-    /// Returns the peer whose tunnel carries `packet`, unless it is that of `plan`.
-    pub(super) async fn other_peer(&self, plan: &Plan, packet: &[u8]) -> ControlResult<Option<String>> {
-        Ok(match self.destination_of(packet).await? {
-            (Some(Destination::Peer(peer)), Some(segment)) if segment != plan.record.segment() => {
-                Some(peer).filter(|it| *it != plan.record.peer_id.to_string())
-            }
-            _ => None,
-        })
-    }
-
-    /// Also returns the segment of the tunnel that admits `packet`.
-    async fn destination_of(&self, packet: &[u8]) -> ControlResult<(Option<Destination>, Option<Segment>)> {
-        let Ok(flow) = Flow::of(packet) else { return Ok((None, None)) };
-        let (host, segment) = (flow.destination, self.worker.directory().carrier(&flow));
-        let (state, gateway) = (self.member()?.state(), self.gateway.load().clone());
-        blocking(move || (plan::destination_of(host, segment, &state, &gateway), segment)).await
     }
 
     async fn not_forwarded(&self, probe: Probe, tun: &str) -> ControlResult<Failure> {
@@ -449,23 +409,13 @@ impl Daemon {
     }
 }
 
-fn tunnel_down(host: IpAddr, name: &str) -> Failure {
-    let text = format!("{host} belongs to {name}, and no tunnel for it is up");
-    Failure {
-        step: "forwarded",
-        cause: Cause::NoRoute,
-        text,
-        fix: "connect that peer; `pontoon diagnose` shows its attempts".to_owned(),
-    }
-}
-
 fn is_forwarding(tun: &str, host: IpAddr) -> bool {
     let setting = if host.is_ipv4() { format!("ipv4/conf/{tun}") } else { "ipv6/conf/all".to_owned() };
     !std::fs::read_to_string(format!("/proc/sys/net/{setting}/forwarding")).is_ok_and(|it| it.trim() == "0")
 }
 
 pub(super) fn dropped(plan: &Plan, reason: DropReason) -> Failure {
-    let (Probe { source, destination, .. }, peer) = (plan.probe, plan.record.peer_id.to_string());
+    let (source, peer) = (plan.probe.source, plan.record.peer_id.to_string());
     let show = format!("`pontoon access {}` shows its rules", shell_quoted(&peer));
     let (step, cause, text, fix) = match reason {
         DropReason::Access if plan.is_behind_peer => {
@@ -480,15 +430,6 @@ pub(super) fn dropped(plan: &Plan, reason: DropReason) -> Failure {
         DropReason::Access => {
             let text = format!("no rule lets {peer} reach {}", target(plan.probe));
             ("access", Cause::Denied, text, format!("add it to `to` of a rule; {show}"))
-        }
-        DropReason::NoPolicy => {
-            let text = format!("another tunnel carries the packets to {destination}");
-            (
-                "selectors",
-                Cause::OutsideSelectors,
-                text,
-                "trace that peer; `pontoon sas` lists the selectors".to_owned(),
-            )
         }
         other => {
             let text = format!("the packet path drops the probe, with the reason {}", other.label());
@@ -545,11 +486,11 @@ fn replied(plan: &Plan, reply: Reply, report: &mut Report) -> Option<Failure> {
     Some(Failure { step, cause, text, fix })
 }
 
-fn no_reply(cause: Cause, more: &str, fix: String) -> Failure {
+pub(super) fn no_reply(cause: Cause, more: &str, fix: String) -> Failure {
     Failure { step: "reply", cause, text: format!("none in {} s{more}", REPLY_TIMEOUT.as_secs()), fix }
 }
 
-fn target(Probe { destination, ports, .. }: Probe) -> String {
+pub(super) fn target(Probe { destination, ports, .. }: Probe) -> String {
     ports.map_or(destination.to_string(), |[_, port]| SocketAddr::new(destination, port).to_string())
 }
 

@@ -7,6 +7,7 @@
 mod explain;
 mod firewall;
 mod plan;
+mod transit;
 mod unplanned;
 mod watch;
 
@@ -74,7 +75,7 @@ impl Daemon {
         let (state, wanted) = (cluster.state(), request.clone());
         let found = blocking(move || plan::find(&wanted, &state, &gateway, &own)).await??;
         let Some(Found { record, plan, missing_child }) = found else {
-            return Ok(Report::default().ending_in(plan::no_tunnel(&request)));
+            return Ok(Report::default().ending_in(plan::no_tunnel(&request, &self.gateway.load())));
         };
         if plan::is_site(&record) && !admits_site {
             return Err(UserError::usage(IS_SITE).hint("the call trace_site"));
@@ -137,7 +138,8 @@ impl Daemon {
             self.explain_inward(plan, &seen, report).await?
         };
         if let Some(mut failure) = failure {
-            if seen.reply.is_none() && !seen.blind.is_empty() {
+            let is_inferred = seen.reply.is_none() || !plan.is_behind_peer && seen.departure.is_none();
+            if is_inferred && !seen.blind.is_empty() {
                 failure.text += &format!(" ({} did not take part)", seen.blind.join(", "));
             }
             if plan.is_behind_peer

@@ -9,7 +9,6 @@ use ipsec::esp::Flow;
 use ipsec::esp::selectors::{Selectors, number};
 use ipsec::policy::{Gateway, Selector};
 use ipsec::record::{ChildPhase, ChildRecord, IkeRecord, Phase};
-use ipsec::types::Segment;
 use node_api::error::UserError;
 use node_api::text::abridged;
 use node_api::trace::{Cause, TraceRequest};
@@ -247,50 +246,13 @@ pub fn new_token() -> u32 {
     OsRng.u32()
 }
 
-pub fn no_tunnel(request: &TraceRequest) -> Failure {
+pub fn no_tunnel(request: &TraceRequest, gateway: &Gateway) -> Failure {
     let peer = node_api::output::shell_quoted(&request.peer);
-    let (text, fix) = (format!("{:?} has no tunnel", request.peer), format!("pontoon diagnose {peer}"));
-    Failure { step: "tunnel", cause: Cause::NoTunnel, text, fix }
-}
-
-/// The destination of packets that are routed towards the tunnels.
-pub enum Destination {
-    /// The identity of a connected peer.
-    Peer(String),
-    /// The connection or pool that the configuration gives the address to, and that has no tunnel for it.
-    Down(String),
-}
-
-/// Returns where the narrowest route to `host` leads. A tunnel that is up wins a tie. `segment` is that of its tunnel, if known.
-pub fn destination_of(
-    host: IpAddr,
-    segment: Option<Segment>,
-    state: &State,
-    gateway: &Gateway,
-) -> Option<Destination> {
-    let mut routes = ChildRoutes::default();
-    routes.update(gateway);
-    let ranks = state.records().filter_map(|record| {
-        let routed = routes.destinations(state, record.spi);
-        let (size, priority) =
-            routed.iter().filter_map(|it| Some((narrowest([&it.selector], host)?, it.priority))).min()?;
-        Some((size, priority, record))
-    });
-    let ranks = Vec::from_iter(ranks);
-    let sites = gateway.connections.iter().filter_map(|connection| {
-        let routed = connection.children.iter().flat_map(|it| connection.destinations(it, gateway.dialect));
-        Some((narrowest(&Vec::from_iter(routed), host)?, format!("the connection {}", connection.name)))
-    });
-    // A client has a single address.
-    let pools = gateway.pools.iter().filter(|pool| pool.addresses.iter().any(|it| it.contains(host)));
-    let configured = sites.chain(pools.map(|pool| (0, format!("a client of the pool {}", pool.name)))).min();
-    if let Some((_, name)) = configured.filter(|(narrow, _)| ranks.iter().all(|(size, ..)| size > narrow)) {
-        return Some(Destination::Down(name));
+    let (text, mut fix) = (format!("{:?} has no tunnel", request.peer), format!("pontoon diagnose {peer}"));
+    if gateway.connection(&request.peer).is_some_and(|it| !it.remote_address.is_any()) {
+        fix += &format!("; or start it with pontoon initiate {peer}");
     }
-    let rank = |(size, priority, record): &&(u128, u32, &Arc<IkeRecord>)| {
-        (Some(record.segment()) != segment, *size, *priority)
-    };
-    ranks.iter().min_by_key(rank).map(|(.., record)| Destination::Peer(record.peer_id.to_string()))
+    Failure { step: "tunnel", cause: Cause::NoTunnel, text, fix }
 }
 
 pub fn live_children(record: &IkeRecord) -> impl Iterator<Item = &ChildRecord> {
@@ -302,7 +264,7 @@ pub fn contains(selector: &Selector, ip: IpAddr) -> bool {
 }
 
 /// Returns the number of further addresses in the smallest of the selectors that contain `ip`.
-fn narrowest<'a>(selectors: impl IntoIterator<Item = &'a Selector>, ip: IpAddr) -> Option<u128> {
+pub fn narrowest<'a>(selectors: impl IntoIterator<Item = &'a Selector>, ip: IpAddr) -> Option<u128> {
     selectors.into_iter().filter(|it| contains(it, ip)).map(|it| number(it.end) - number(it.start)).min()
 }
 
