@@ -427,12 +427,20 @@ impl Table {
     /// Selects the Child SA for an outbound packet: the longest prefix, then the priority, then the newest usable SA.
     //= ES-16
     pub fn select(&self, flow: &Flow) -> Result<ChildIndex, DropReason> {
+        self.select_among(flow, |_| true)
+    }
+
+    fn select_among(
+        &self,
+        flow: &Flow,
+        is_candidate: impl Fn(&Child) -> bool,
+    ) -> Result<ChildIndex, DropReason> {
         if self.own.has_sent(flow) {
             return Err(DropReason::Nested);
         }
         let mut reason = DropReason::NoPolicy;
         let selected = self.routes.select(flow, |index| {
-            let child = self.child(index)?;
+            let child = self.child(index).filter(|child| is_candidate(child))?;
             match child.selectors.admit_outbound(flow) {
                 Err(DropReason::Fragment) => reason = DropReason::Fragment,
                 Err(_) => {}
@@ -454,23 +462,8 @@ impl Table {
 
     /// Like `select`, but only among the Child SAs of the same IKE SA as `sibling`.
     pub fn select_within_ike_sa(&self, flow: &Flow, sibling: ChildSpi) -> Result<ChildIndex, DropReason> {
-        if self.own.has_sent(flow) {
-            return Err(DropReason::Nested);
-        }
-        let ike = self.find(sibling).map(Child::ike).ok_or(DropReason::NoPolicy)?;
-        let usable = self.children_of(ike).filter(|child| {
-            child.selectors.admit_outbound(flow).is_ok()
-                && child.reported != Age::Hard
-                && self.may_send_on(child)
-        });
-        let best = usable.max_by_key(|child| child.preference());
-        best.and_then(|child| self.by_spi.get(&child.installed.child.spi_in.0).copied())
-            .ok_or(DropReason::NoPolicy)
-    }
-
-    fn children_of(&self, ike: Spi) -> impl Iterator<Item = &Child> {
-        let range = (ike.segment(), ike, ChildSpi(0))..=(ike.segment(), ike, ChildSpi(u32::MAX));
-        self.by_ike.range(range).filter_map(|&(_, _, child)| self.find(child))
+        let ike = self.find(sibling).map(Child::ike);
+        self.select_among(flow, |child| Some(child.ike()) == ike)
     }
 
     /// Make before break.
@@ -485,7 +478,9 @@ impl Table {
 
     /// Returns true if a Child SA of the IKE SA `ike` has `address` in its remote selectors, or another IKE SA of its site carries it.
     pub(super) fn is_behind(&self, ike: Spi, address: IpAddr) -> bool {
-        self.children_of(ike).any(|child| child.selectors.has_remote(address))
+        let range = (ike.segment(), ike, ChildSpi(0))..=(ike.segment(), ike, ChildSpi(u32::MAX));
+        let mut children = self.by_ike.range(range).filter_map(|&(_, _, child)| self.find(child));
+        children.any(|child| child.selectors.has_remote(address))
             || self.sites.as_ref().is_some_and(|it| it.has(ike, address))
     }
 

@@ -231,6 +231,7 @@ fn modes(env: &TestEnv) -> Result {
             tracer.fails(&format!("alice {free}"), "no-route", &["belongs to the pool"])?;
             if steering == "announce" {
                 translated_between_tunnels(&fixture.cluster, &tracer, &second)?;
+                remote.address("lo", "10.30.0.5/32")?;
                 site_behind_second_tunnel(&fixture.cluster, &tracer, &second, &toml)?;
             }
             with_rules(&[remote], "input", "meta l4proto icmp drop", || {

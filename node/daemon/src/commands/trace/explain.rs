@@ -338,7 +338,11 @@ impl Daemon {
         };
         let device = neighbour.as_ref().map(|(.., device)| device.as_str());
         if let Some(chain) = find_chain(tun, device, probe.request(0), false).await? {
-            return failure(Cause::Firewall, format!("{chain} on {node} drops the probe"), firewall::FIX);
+            let fix = device
+                .map_or("if peers should reach this service, admit it from the TUN device", |_| {
+                    firewall::FIX
+                });
+            return failure(Cause::Firewall, format!("{chain} on {node} drops the probe"), fix);
         }
         // Between two tunnels, the kernel of either owner may forward the probe.
         if device == Some(tun) {

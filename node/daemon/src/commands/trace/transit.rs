@@ -55,8 +55,12 @@ impl Daemon {
                 (Some(peer), failure(Cause::OtherTunnel, text, fix))
             }
             Destination::Connection(name) => {
-                let failure = failure(Cause::NoRoute, down(&format!("the connection {name}")), next(&name));
-                (Some(name), failure)
+                let (text, gateway) = (down(&format!("the connection {name}")), self.gateway.load());
+                // The name of a connection that several peers share would stand for one of the others.
+                let is_one_peer = |it: &Connection| matches!(&it.remote_id.0[..], [id] if id.is_exact());
+                let peer = gateway.connection(&name).is_some_and(is_one_peer).then_some(name);
+                let fix = peer.as_deref().map_or("connect the peer that has this network".to_owned(), next);
+                (peer, failure(Cause::NoRoute, text, fix))
             }
             Destination::Pool(name) => (
                 None,
@@ -138,7 +142,9 @@ fn find_destination(
         let of_connection = live.iter().filter(|(.., record)| record.connection == connection.name);
         let is_up =
             of_connection.flat_map(|(.., record)| live_children(record)).any(|it| it.name == child.name);
-        (!is_up).then(|| (size, narrowest(local.iter(), source).is_none()))
+        let excludes_source = narrowest(local.iter(), source).is_none();
+        let is_irrelevant = is_up || excludes_source && carrier.is_some();
+        (!is_irrelevant).then_some((size, excludes_source))
     };
     let connections = gateway.connections.iter().filter_map(|connection| {
         let rank = connection.children.iter().filter_map(|child| rank_of(connection, child)).min()?;
