@@ -340,7 +340,8 @@ impl Judge {
         self.blames.retain(|node, blame| blame.finding.level > 0 && seen.members.get(*node).is_some());
         judgement.suspects = self.blames.keys().copied().collect();
         // Another node may be found the better leader, and blame none. Until it leads, the links of this one count.
-        let leader = leader.filter(|leader| !self.blames.contains_key(leader));
+        // The links of a leader that is down say nothing about the others.
+        let leader = leader.filter(|leader| !self.blames.contains_key(leader) && !seen.down.contains(leader));
         let of_leader = judgement.failed_links.iter().filter(|(end, _)| Some(*end) == leader);
         judgement.suspects.extend(of_leader.map(|(_, peer)| *peer));
     }

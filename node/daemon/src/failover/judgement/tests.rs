@@ -178,6 +178,19 @@ fn only_the_node_that_explains_all_failures_is_faulty() {
     }
 }
 
+/// A takeover passes over a standby that is a suspect.
+#[test]
+fn dead_leader_makes_no_survivor_a_suspect() {
+    let dead = [Udp(A, B), Udp(A, C), Udp(B, A), Udp(C, A), Tcp(B, A), Tcp(C, A)];
+    let mut judges = Judges::new(false);
+    for round in 0..ROUNDS {
+        let judgements = judges.step(&dead);
+        for node in [B, C] {
+            assert!(judgements[&node].suspects.iter().all(|it| *it == A), "{node}, in round {round}");
+        }
+    }
+}
+
 #[test]
 fn slow_voter_completes_a_majority_and_is_faulty_only_without_need() {
     let lossy = [Loss(A, B, 3), Loss(A, C, 3)];
