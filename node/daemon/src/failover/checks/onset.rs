@@ -20,8 +20,12 @@ const STEADY_PERCENT: u64 = 90;
 const FULL_PERCENT: u64 = 80;
 const DISPROOF_PERCENT: u64 = 95;
 
-/// The rounds by which a rise may precede the report of its loss, or follow it. A later rise does not excuse a fault.
-const ONSET_ROUNDS: usize = 10;
+/// The rounds by which a rise may precede the report of its loss. A policer passes the excess until its bucket is empty, which
+/// takes 2 s at 150 % of the limit if it holds a second's traffic. The probes then need up to 2 s to show the loss on most links.
+const EARLY_ROUNDS: usize = 20;
+
+/// The rounds by which it may follow that report. A later rise does not excuse a fault.
+const LATE_ROUNDS: usize = 10;
 
 #[derive(Debug, Default)]
 pub struct Onset {
@@ -66,14 +70,14 @@ impl Onset {
             self.full_rate = self.explained_rate.take().or(self.full_rate);
             return false;
         }
-        let late = std::mem::take(&mut self.lossless_rounds).min(ONSET_ROUNDS);
-        self.lossless.truncate(self.lossless.len() - late);
+        let doubtful = std::mem::take(&mut self.lossless_rounds).min(EARLY_ROUNDS);
+        self.lossless.truncate(self.lossless.len() - doubtful);
         let peak = self.peak();
         // A link that has carried that rate without loss since then was not full.
         let full = self.full_rate.filter(|full| peak < full / 100 * DISPROOF_PERCENT);
         let limit = (peak / 100 * RISE_PERCENT).min(full.map_or(u64::MAX, |full| full / 100 * FULL_PERCENT));
         let is_full = self.rate >= limit.max(RATE_MIN);
-        let is_explained = is_full && self.unexplained_rounds <= ONSET_ROUNDS;
+        let is_explained = is_full && self.unexplained_rounds <= LATE_ROUNDS;
         self.explained_rate = self.explained_rate.max(is_explained.then_some(self.rate));
         self.unexplained_rounds = if is_explained { 0 } else { self.unexplained_rounds + 1 };
         is_explained
@@ -104,8 +108,9 @@ mod tests {
         const LOSS_FROM: u64 = 100;
         type Load = fn(u64) -> u64;
         // The rate in tenths of `RATE_MIN`, and whether the loss is explained in its last round.
-        let cases: [(&str, Load, bool); 8] = [
-            ("a burst whose loss shows late", |at| if at < 91 { 1 } else { 50 }, true),
+        let cases: [(&str, Load, bool); 9] = [
+            ("a load that first empties a policer's bucket", |at| if at < 80 { 1 } else { 50 }, true),
+            ("a load long before the fault", |at| if at < 70 { 1 } else { 50 }, false),
             ("the load of a node that was taken out", |at| if at < 98 { 30 } else { 45 }, true),
             (
                 "a short pause of that load",
