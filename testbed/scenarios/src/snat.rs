@@ -5,6 +5,8 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 
 use socket2::{Domain, Protocol, Socket, Type};
 use testbed_net::fixtures::internet::{self, REMOTE, gateway_toml};
+use testbed_net::world::cluster::Placement;
+use testbed_net::world::disk::DiskFault;
 use testbed_net::world::spray;
 
 use crate::narrow_path::add_chain;
@@ -18,6 +20,8 @@ scenarios! {
     "snat::shared_mac" => |env| handovers(env, "shared-mac"),
     /// the same with routers that spread packets over the nodes
     "snat::external" => |env| handovers(env, "external"),
+    /// translated connections survive if a node returns while the owner's disk stalls
+    "snat::stalled_owner" => stalled_owner,
     /// a client is confined to its block, strays get no reset, and the history knows who had a port
     "snat::blocks" => blocks,
     /// diff and apply name the peers whose connections a new pool ends
@@ -98,6 +102,31 @@ fn handovers(env: &TestEnv, steering: &'static str) -> Result {
         route(&fixture)?;
     }
     http::finish(download).map(drop)
+}
+
+fn stalled_owner(env: &TestEnv) -> Result {
+    let toml = gateway_toml(SMALL_POOL, &SERVICE.to_string());
+    let (fixture, remote) = internet::start(env, ClusterSpec::relaxed(), &toml)?;
+    let cluster = &fixture.cluster;
+    let (leader, returning) = (cluster.leader()?, cluster.follower()?);
+    cluster.wait_rebalanced()?;
+    cluster.drain(returning)?;
+    fixture.client.initiate(ALICE)?;
+    // The node that returns becomes the standby of the upper half of each owner's segments.
+    let owner = fixture.reconnect_until(|owner| {
+        let placement = cluster.placement()?;
+        let count = |places: &[Placement]| places.iter().filter(|it| it.owner == Some(owner)).count();
+        let (below, above) = placement.split_at(fixture.segment()? as usize);
+        Ok(owner != leader && count(below) > count(above))
+    })?;
+    let mut stream = Stream::open(&fixture, &remote, REMOTE)?;
+    wait_eq(TIMEOUT, "the standby has a copy", true, || Ok(!entries(&fixture, leader)?.is_empty()))?;
+
+    let stall = cluster.inject_disk_fault(owner, DiskFault::Slow(20 * TIMEOUT))?;
+    cluster.node(leader).cli_ok(&["undrain", &returning.to_string()])?;
+    cluster.node(owner).wait_health("taken-out", Some("cannot flush its log"), 2 * TIMEOUT)?;
+    stream.check().context("after the takeover")?;
+    stall.end()
 }
 
 fn blocks(env: &TestEnv) -> Result {

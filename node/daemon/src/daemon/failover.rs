@@ -138,6 +138,7 @@ pub async fn start(
         rpc,
         cluster_clock: ctx.cluster_clock.clone(),
         settings: node.settings.clone(),
+        standbys: Arc::default(),
     };
     node.spawn("takeover", takeovers.run());
     node.spawn("leadership", leadership::run(cluster.clone(), peer_monitor.clone()));

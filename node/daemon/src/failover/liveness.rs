@@ -18,6 +18,10 @@ pub struct Liveness {
     pub flapping: BTreeSet<NodeId>,
     /// The nodes whose disk or links are worse than the others' (`judgement`).
     pub suspects: BTreeSet<NodeId>,
+    /// Those of them whose fault is proven.
+    pub faulty: BTreeSet<NodeId>,
+    /// The standbys that the log has replaced without the owner's knowledge (`standbys`).
+    pub former_standbys: BTreeMap<Segment, NodeId>,
     /// The segments with clients of `snat = "node"`, whose connections a move would end.
     pub pinned: BTreeSet<Segment>,
     /// The owners and targets between which planned moves fail. The leader may reach two nodes that do not reach each other.
@@ -44,13 +48,16 @@ pub enum PeerState {
 }
 
 impl Liveness {
-    /// Returns whether the current incarnation of `node` is alive, not suspect, and at most `behind` entries behind
-    /// this node's state.
+    /// Returns whether `node` is current, and no suspect.
     pub fn is_available(&self, state: &State, node: NodeId, behind: u64) -> bool {
+        self.is_current(state, node, behind) && !self.suspects.contains(&node)
+    }
+
+    /// Returns whether the current incarnation of `node` is alive, and at most `behind` entries behind this node's state.
+    pub fn is_current(&self, state: &State, node: NodeId, behind: u64) -> bool {
         let status = self.nodes.get(&node);
         status.is_some_and(|status| {
             status.state == PeerState::Alive
-                && !self.suspects.contains(&node)
                 && state.members().is_running(node, status.incarnation)
                 && status.applied.saturating_add(behind) >= state.applied()
         })

@@ -11,6 +11,7 @@
 //! `liveness` is the view of the peers that placement decides on. `replay_checkpoint` tells the next owner which ESP
 //! sequence numbers the previous one had received. `load` measures each segment's traffic, and `balance` evens it out.
 //! `checks` finds a live node that cannot carry traffic, and `stalled_moves` one that then keeps its segments.
+//! `standbys` remembers where each owner has sent its copies.
 //! `reachability` collects failed links and paths for the health reports.
 //! `hang` detects a hung thread of this node, and `withdrawal` decides whether the node then gives up its lease.
 //! `witness` has the rules for a voter that is far away and owns no segments.
@@ -35,6 +36,7 @@ pub mod probe;
 pub mod reachability;
 pub mod replay_checkpoint;
 pub mod stalled_moves;
+pub mod standbys;
 pub mod takeover;
 pub mod withdrawal;
 pub mod witness;

@@ -109,6 +109,7 @@ impl PeerMonitor {
         liveness.flapping.extend(self.0.own.load().declines_segments.then_some(me));
         let judgement = self.judgement();
         liveness.suspects.clone_from(&judgement.suspects);
+        liveness.faulty = judgement.faulty.keys().copied().collect();
         liveness.failed_moves.clone_from(&judgement.failed_links);
         liveness.unfit = self.0.settings.get().map(|settings| settings.unfit(&state)).unwrap_or_default();
         liveness.pinned = self.0.pinned.borrow().clone();

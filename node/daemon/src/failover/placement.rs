@@ -98,6 +98,14 @@ pub fn targets(state: &State, view: LeaderView<'_>) -> BTreeSet<NodeId> {
     ready
 }
 
+/// Returns whether a gateway without any sign of a fault could take segments.
+pub fn has_sound_gateway(state: &State, view: LeaderView<'_>) -> bool {
+    let Liveness { unfit, suspects, .. } = view.liveness;
+    let is_cut_off = |node: NodeId| state.members().get(node).is_none_or(|member| member.cut_off);
+    let is_sound = |node: &NodeId| !is_cut_off(*node) && !unfit.contains(node) && !suspects.contains(node);
+    Nodes::of(state, view).eligible.iter().any(is_sound)
+}
+
 /// Returns the segments that are exempt from balancing, by count and by load: a move would restart a BGP session or
 /// masqueraded connections.
 pub fn pinned(state: &State, view: LeaderView<'_>) -> BTreeSet<Segment> {
@@ -125,6 +133,9 @@ struct Nodes {
     eligible: BTreeSet<NodeId>,
     /// Eligible nodes that can accept more segments now.
     ready: BTreeSet<NodeId>,
+    /// Those, and the suspects whose fault is not proven. Only a standby has a segment's copies, so it is worth that risk.
+    usable_standbys: BTreeSet<NodeId>,
+    former_standbys: BTreeMap<Segment, NodeId>,
     failed_moves: BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -154,7 +165,17 @@ impl Nodes {
         let able = |node: &NodeId| view.liveness.is_available(state, *node, LAG_ENTRIES_MAX);
         let ready = eligible.iter().copied().filter(able).collect();
         let alive = alive.iter().map(|member| member.id).collect();
-        Nodes { alive, eligible, ready, failed_moves: view.liveness.failed_moves.clone() }
+        let is_usable = |node: &NodeId| {
+            view.liveness.is_current(state, *node, LAG_ENTRIES_MAX) && !view.liveness.faulty.contains(node)
+        };
+        Nodes {
+            alive,
+            usable_standbys: eligible.iter().copied().filter(is_usable).collect(),
+            eligible,
+            ready,
+            former_standbys: view.liveness.former_standbys.clone(),
+            failed_moves: view.liveness.failed_moves.clone(),
+        }
     }
 
     /// Returns the ready nodes to which moves from `owner` do not fail.
@@ -227,12 +248,7 @@ impl Planner {
                 Some(_) if back.is_some() => Cause::Restarted,
                 Some(_) => Cause::NodeSilent,
             };
-            let standby = entry.grant.standby.filter(|node| nodes.ready.contains(node));
-            // If no node has caught up, use one that lags.
-            let to = back
-                .or(standby)
-                .or_else(|| self.least_loaded(&nodes.ready))
-                .or_else(|| self.least_loaded(&nodes.eligible));
+            let to = back.or_else(|| self.successor(entry, nodes));
             if let Some(to) = to.filter(|to| state.members().get(*to).is_some()) {
                 self.put(at, to, MoveReason::Orphan, cause);
             }
@@ -246,14 +262,18 @@ impl Planner {
             if entry.owner.is_none_or(|owner| nodes.alive.contains(&owner)) {
                 continue;
             }
-            let standby = entry.grant.standby.filter(|node| nodes.ready.contains(node));
-            let to = standby
-                .or_else(|| self.least_loaded(&nodes.ready))
-                .or_else(|| self.least_loaded(&nodes.eligible));
-            if let Some(to) = to {
+            if let Some(to) = self.successor(entry, nodes) {
                 self.put(at, to, MoveReason::Silent, Cause::NodeSilent);
             }
         }
+    }
+
+    /// Returns the node for a segment whose owner cannot hand it over.
+    fn successor(&self, entry: &SegmentPlan, nodes: &Nodes) -> Option<NodeId> {
+        let standbys = nodes.former_standbys.get(&entry.segment).into_iter().chain(&entry.grant.standby);
+        let standby = standbys.copied().find(|node| nodes.usable_standbys.contains(node));
+        // If no node has caught up, use one that lags.
+        standby.or_else(|| self.least_loaded(&nodes.ready)).or_else(|| self.least_loaded(&nodes.eligible))
     }
 
     /// Moves segments off draining nodes, if another node is ready to accept them.

@@ -14,6 +14,7 @@
 //! An owner that is gone needs no wait: either that process has exited, or the evidence is forged. In the latter case,
 //! epochs and blocks still guarantee I1, and the bound of `replay = "bounded"` covers what both nodes accept.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,6 +23,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ipsec::types::{Incarnation, Millis, Segment};
 use node_io::clock::{Clock, SystemClock};
+use parking_lot::Mutex;
 use raft::state::{Assign, Command, NodeId, Owner, State, Takeover, Unfence, VotersAt};
 use raft::task::SpawnBoxed;
 use raft::{Cluster, Probes, ProposeError, Role};
@@ -39,6 +41,7 @@ use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement::{LeaderView, SegmentMove};
 use crate::failover::stalled_moves::{StalledMoves, may_fence};
+use crate::failover::standbys::KnownStandbys;
 use crate::failover::{placement, witness};
 use crate::proto::{FenceGrant, FenceRequest, FenceResponse};
 
@@ -70,6 +73,7 @@ pub struct Takeovers {
     pub cluster_clock: ClusterClock,
     /// While timing profiles differ, the owner's lease can be longer than this node's.
     pub settings: ClusterSettings,
+    pub standbys: Arc<Mutex<KnownStandbys>>,
 }
 
 /// Registers the handler that grants fence requests from this voter's table.
@@ -161,6 +165,7 @@ impl Takeovers {
             let (state, voters) = (self.cluster.state(), voters(&self.cluster));
             voters_since.update(voters.at, SystemClock.now());
             last_move.update(&state);
+            self.update_standbys(&state);
             self.cluster.set_stall_patience(self.monitor.stall_patience(&state, &voters.sets));
             let has_led = std::mem::replace(&mut leads, self.cluster.status().role == Role::Leader);
             if !leads {
@@ -382,19 +387,24 @@ impl Takeovers {
     fn planned_takeovers(&self, state: &State, from: NodeId, reason: Reason) -> Vec<SegmentMove> {
         let voters = self.cluster.status().voters;
         let mut liveness = self.monitor.liveness(&self.cluster);
+        liveness.former_standbys = self.update_standbys(state);
         let responds = matches!(reason, Reason::Stalled | Reason::Faulty);
         if responds {
             liveness.nodes.remove(&from);
         }
         let leader_view = LeaderView { voters: &voters, liveness: &liveness };
+        // A node that still does part of its work is replaced only if another is better.
+        if reason == Reason::Faulty && !placement::has_sound_gateway(state, leader_view) {
+            return Vec::new();
+        }
         let plan = placement::plan(state, leader_view, self.cluster_clock.utc());
-        // A node that still does part of its work is replaced only by better ones.
-        let is_better = |to: NodeId| {
-            let is_cut_off = state.members().get(to).is_none_or(|member| member.cut_off);
-            !is_cut_off && !liveness.unfit.contains(&to) && !liveness.suspects.contains(&to)
-        };
-        let is_wanted = |shift: &SegmentMove| reason != Reason::Faulty || is_better(shift.to);
-        plan.takeovers.into_iter().filter(|shift| shift.from == from && is_wanted(shift)).collect()
+        plan.takeovers.into_iter().filter(|shift| shift.from == from).collect()
+    }
+
+    /// Brings the record of the standbys up to date. See `KnownStandbys::update`.
+    fn update_standbys(&self, state: &State) -> BTreeMap<Segment, NodeId> {
+        let nodes = LazyCell::new(|| self.monitor.liveness(&self.cluster).nodes);
+        self.standbys.lock().update(state, |node| nodes.get(&node).map_or(0, |status| status.applied))
     }
 
     /// Unfences a live node that some voter has fenced.

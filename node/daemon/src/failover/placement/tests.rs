@@ -8,6 +8,7 @@ use raft::state::{AddMember, Command, Effect, KeyHash};
 
 use super::*;
 use crate::failover::liveness::{MemberStatus, PeerState};
+use crate::failover::standbys::KnownStandbys;
 use crate::test_support::commands::{applicant, assign, create_cluster, create_token, incarnate};
 
 mod balancing;
@@ -238,6 +239,35 @@ fn standbys_take_over_and_restart_restores_share() {
         cluster.start(silent);
         assert_eq!(cluster.settle(), Segment::COUNT / nodes as usize, "the restarted node regains its share");
         cluster.check();
+    }
+}
+
+#[test]
+fn suspect_standby_takes_over_unless_its_fault_is_proven() {
+    let mut cluster = TestCluster::settled(3);
+    let [sound, suspect, silent] = ids(&cluster)[..] else { panic!("three nodes") };
+    let targets = |cluster: &TestCluster| Vec::from_iter(cluster.plan().takeovers.iter().map(|it| it.to));
+    cluster.silence(silent);
+    cluster.liveness.suspects.insert(suspect);
+    assert_eq!(targets(&cluster), [sound, suspect]);
+    cluster.liveness.faulty.insert(suspect);
+    assert_eq!(targets(&cluster), [sound]);
+}
+
+#[test]
+fn takeover_goes_to_the_standby_that_the_owner_knows() {
+    for has_applied in [false, true] {
+        let (mut cluster, mut known) = (TestCluster::settled(2), KnownStandbys::default());
+        let [standby, owner] = ids(&cluster)[..] else { panic!("two nodes") };
+        let stalled_at = cluster.index;
+        known.update(&cluster.state, |_| stalled_at);
+        let new = cluster.join(3);
+        cluster.apply_plan(Plan { moves: Vec::new(), ..cluster.plan() });
+        let applied = if has_applied { cluster.index } else { stalled_at };
+        cluster.liveness.former_standbys = known.update(&cluster.state, |_| applied);
+        cluster.silence(owner);
+        let targets = Vec::from_iter(cluster.plan().takeovers.iter().map(|it| it.to));
+        assert_eq!(targets, if has_applied { vec![standby, new] } else { vec![standby] });
     }
 }
 
