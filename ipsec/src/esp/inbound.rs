@@ -102,7 +102,10 @@ impl Table {
         if self.served(spi.segment()).is_none() {
             return Err(DropReason::NotOwner);
         }
-        let index = *self.by_spi.get(&spi.0).ok_or(DropReason::UnknownSpi)?;
+        let Some(&index) = self.by_spi.get(&spi.0) else {
+            self.unknown_spis.insert(spi);
+            return Err(DropReason::UnknownSpi);
+        };
         let Some(Some(child)) = self.children.get_mut(index.0 as usize) else {
             return Err(DropReason::UnknownSpi);
         };

@@ -38,6 +38,7 @@ mod routes;
 mod selection;
 pub mod selectors;
 pub mod tunnel;
+mod unknown_spis;
 
 mod access;
 mod child;

@@ -22,6 +22,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use crypto::cipher::SealKey;
 use crypto::rng::Rng;
 
+use super::unknown_spis::UnknownSpis;
 use super::child::{AdvancedEdges, Child, ChildStats, MigratedChild, Preference, RetainedWindow};
 use super::claim::Claim;
 use super::hash::NumberHasher;
@@ -174,6 +175,7 @@ pub struct Table {
     retained: BTreeMap<ChildSpi, Box<RetainedWindow>>,
     pub(super) drops: Drops,
     pub(super) events: Vec<Event>,
+    pub(super) unknown_spis: UnknownSpis,
     pub(super) advanced: AdvancedEdges,
     pub(super) fragments: FragmentTracker,
     /// The held fragments that the last `open` has admitted.
@@ -210,6 +212,7 @@ impl Table {
             retained: BTreeMap::new(),
             drops: Drops::default(),
             events: Vec::with_capacity(EVENTS_MAX),
+            unknown_spis: UnknownSpis::default(),
             advanced: Vec::new(),
             fragments: FragmentTracker::default(),
             released: Vec::new(),
@@ -417,6 +420,10 @@ impl Table {
     /// Returns the Child SAs whose replay window has advanced, for the caller to empty.
     pub fn advanced_edges(&mut self) -> &mut AdvancedEdges {
         &mut self.advanced
+    }
+
+    pub fn unknown_spis(&mut self) -> &mut UnknownSpis {
+        &mut self.unknown_spis
     }
 
     /// Drains the events raised since the last call.

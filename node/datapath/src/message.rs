@@ -123,6 +123,8 @@ pub enum WorkerReport {
     Ike(Vec<Datagram>),
     /// ESP events of this loop iteration; see `ipsec::esp::Event`.
     Events(Vec<Event>),
+    /// Packets have arrived for these SPIs, which have no SA here. This may omit some.
+    UnknownSpis(Vec<ChildSpi>),
     /// Packets are waiting for these traps' connections.
     TrapsTriggered(Vec<Triggered>),
     /// A socket or the TUN device failed and the worker has exited. Fatal to the process.

@@ -55,6 +55,9 @@ const SHARED_IDLE_MS: u32 = 100;
 /// Minimum interval between audit events, so that a flood of bad packets yields one event and a count.
 const AUDIT_INTERVAL_MS: u64 = 100;
 
+/// Minimum interval between reports of unknown SPIs.
+const UNKNOWN_SPIS_INTERVAL_MS: u64 = 100;
+
 /// Maximum batches read when emptying a source: more than a full kernel buffer and intake hold.
 const DRAIN_BATCHES_MAX: usize = 1_024;
 
@@ -91,6 +94,7 @@ pub(super) struct EventLoop<C> {
     queues: Queues,
     counters: Arc<Counters>,
     audited: Option<Millis>,
+    next_unknown_spis: Millis,
     /// No packet has waited in the TUN device since before this time.
     pub inside_emptied_at: Millis,
 }
@@ -173,6 +177,7 @@ impl<C: Clock> EventLoop<C> {
             queues,
             counters,
             audited: None,
+            next_unknown_spis: Millis(0),
             inside_emptied_at: Millis(0),
         })
     }
@@ -457,6 +462,12 @@ impl<C: Clock> EventLoop<C> {
         if !triggered.is_empty() {
             // If the queue is full, a later packet reports the trap again.
             let _ = self.queues.reports.try_send(WorkerReport::TrapsTriggered(triggered));
+        }
+        let unknown = self.core.table.unknown_spis();
+        if !unknown.is_empty() && now >= self.next_unknown_spis {
+            self.next_unknown_spis = now.after(UNKNOWN_SPIS_INTERVAL_MS);
+            // If the queue is full, the peers' next packets are reported.
+            let _ = self.queues.reports.try_send(WorkerReport::UnknownSpis(unknown.take()));
         }
         if !self.core.table.has_events() {
             return false;

@@ -1,7 +1,8 @@
 //! Many idle tunnels on three nodes with the default DPD and rekey times, and their recovery from a cold start.
 //!
 //! In the cold start all nodes are killed and lose their high-water marks, as in a power cut, so that the gateway must
-//! rekey every SA before it carries traffic. `--cases cold-start --tunnels N` runs it alone.
+//! rekey every SA before it carries traffic. `--cases cold-start --tunnels N` runs it alone. In `few-send`, only a
+//! tenth of the tunnels sends until those have recovered.
 
 use std::time::{Duration, Instant};
 
@@ -26,9 +27,10 @@ type Figures = Vec<(&'static str, Cell)>;
 enum Phase {
     Idle,
     ColdStart,
+    FewSend,
 }
 
-const PHASES: [(&str, Phase); 2] = [("idle", Phase::Idle), ("cold-start", Phase::ColdStart)];
+const PHASES: [(&str, Phase); 3] = [("idle", Phase::Idle), ("cold-start", Phase::ColdStart), ("few-send", Phase::FewSend)];
 
 pub fn cases() -> Vec<&'static str> {
     names_of(&PHASES)
@@ -59,6 +61,7 @@ fn measure(env: &TestEnv, options: &Options, program: &str, count: usize) -> Res
         let figures = match phase {
             Phase::Idle => idle(env, &cluster, &population, options.seconds(2, 600))?,
             Phase::ColdStart => cold_start(env, &mut cluster, &population)?,
+            Phase::FewSend => few_send(&mut cluster, &population)?,
         };
         for (figure, cell) in figures {
             env.note(format_args!("{figure}: {cell}"));
@@ -96,11 +99,27 @@ fn idle(env: &TestEnv, cluster: &Cluster, population: &Population, seconds: u32)
     ])
 }
 
-fn cold_start(env: &TestEnv, cluster: &mut Cluster, population: &Population) -> Result<Figures> {
+/// Reboots all nodes, and returns when they were started.
+fn cut_power(cluster: &mut Cluster) -> Result<Instant> {
     cluster.edges().try_for_each(|edge| cluster.kill(edge))?;
     cluster.edges().try_for_each(|edge| cluster.reboot(edge))?;
     let restarted = Instant::now();
     cluster.edges().try_for_each(|edge| cluster.restart(edge))?;
+    Ok(restarted)
+}
+
+fn few_send(cluster: &mut Cluster, population: &Population) -> Result<Figures> {
+    let restarted = cut_power(cluster)?;
+    let census = population.run(|clients| clients.sample_census(10, COLD_START_PATIENCE))?;
+    let last = census.answered_at.iter().max().map_or(f64::NAN, |&at| (at - restarted).as_secs_f64());
+    Ok(vec![
+        ("recovery of the tenth that sends, s", Cell::Number(last)),
+        ("tunnels lost of that tenth", Cell::Number(census.lost as f64)),
+    ])
+}
+
+fn cold_start(env: &TestEnv, cluster: &mut Cluster, population: &Population) -> Result<Figures> {
+    let restarted = cut_power(cluster)?;
     let census = population.run(|clients| clients.census(COLD_START_PATIENCE))?;
     explain_losses(env, cluster, &census.lost_examples)?;
     let delays: Vec<f64> = census.answered_at.iter().map(|&at| (at - restarted).as_secs_f64()).collect();

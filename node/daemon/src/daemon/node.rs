@@ -147,6 +147,7 @@ impl Node {
             dispatch::run(
                 reports,
                 self.mailboxes.clone(),
+                self.member.clone(),
                 self.observe.clone(),
                 self.config.has_own_addresses(),
             ),

@@ -81,15 +81,6 @@ impl SegmentActor {
         commands
     }
 
-    /// Handles ESP for a Child SA that the worker lacks. If the SA is stale, its peer is waiting, so recover it first.
-    pub(super) fn unknown_spi(&mut self, child: ChildSpi, peer: std::net::IpAddr) {
-        if let Some(ike) = self.context.cluster.state().find_child(child).map(|(record, _)| record.spi) {
-            self.engine(|endpoint, ctx| endpoint.prioritize_recovery(ike, ctx));
-        } else {
-            self.endpoint.unknown_child(child, peer);
-        }
-    }
-
     /// Makes the worker hold packets for this Child SA until it is installed, since the peer may send before the
     /// commit.
     pub(super) fn expect(&mut self, ike: Spi, child: Option<ChildSpi>, commands: &mut Vec<WorkerCommand>) {

@@ -8,23 +8,25 @@ use std::collections::BTreeMap;
 use ipsec::datagram::Datagram;
 use ipsec::esp;
 use ipsec::ike::{self, SaCommand};
-use ipsec::types::{ChildSpi, EspSeq, Segment};
+use ipsec::types::{ChildSpi, EspSeq, Segment, Spi};
 use node_datapath::traps::Triggered;
 use node_datapath::{Reports, WorkerReport};
 use node_observe::{Observe, Queue};
 use raft::state::BlockRequest;
 
+use crate::cluster::member_watch::MemberWatch;
 use crate::failover::placement::own::INTAKE_SEGMENTS;
 use crate::segment::Message;
 use crate::segment::mailboxes::Mailboxes;
 
 /// Runs until the workers stop, which ends the process.
-pub async fn run(mut reports: Reports, mailboxes: Mailboxes, observe: Observe, has_own_addresses: bool) {
-    let mut dispatcher = Dispatcher { mailboxes, has_own_addresses, observe };
+pub async fn run(mut reports: Reports, mailboxes: Mailboxes, member: MemberWatch, observe: Observe, has_own_addresses: bool) {
+    let mut dispatcher = Dispatcher { mailboxes, member, has_own_addresses, observe };
     while let Some(report) = reports.recv().await {
         match report {
             WorkerReport::Ike(datagrams) => dispatcher.datagrams(datagrams),
             WorkerReport::Events(events) => dispatcher.events(events).await,
+            WorkerReport::UnknownSpis(spis) => dispatcher.report_waiting_peers(&spis),
             WorkerReport::TrapsTriggered(traps) => dispatcher.initiate_trapped(traps),
             WorkerReport::Failed(why) => {
                 tracing::error!(why, "the packet worker has failed");
@@ -36,6 +38,7 @@ pub async fn run(mut reports: Reports, mailboxes: Mailboxes, observe: Observe, h
 
 struct Dispatcher {
     mailboxes: Mailboxes,
+    member: MemberWatch,
     observe: Observe,
     has_own_addresses: bool,
 }
@@ -77,6 +80,20 @@ impl Dispatcher {
             .filter(|segment| self.mailboxes.get(*segment).is_some())
             .take(INTAKE_SEGMENTS)
             .collect()
+    }
+
+    /// Tells the segments which of their stale IKE SAs have a peer that sends. Other SPIs wake no actor.
+    fn report_waiting_peers(&self, spis: &[ChildSpi]) {
+        let Some(state) = self.member.get().map(|cluster| cluster.state()) else { return };
+        let mut by_segment: BTreeMap<Segment, Vec<Spi>> = BTreeMap::new();
+        let stale = spis.iter().filter(|child| state.stale().has_child(**child));
+        for (record, _) in stale.filter_map(|child| state.find_child(*child)) {
+            by_segment.entry(record.spi.segment()).or_default().push(record.spi);
+        }
+        for (segment, waiting) in by_segment {
+            // If the mailbox is full, the peers' next packets are reported.
+            let _ = self.mailboxes.get(segment).map(|to| to.try_send(Message::PeersWaiting(waiting)));
+        }
     }
 
     /// Requests the initiation of connections for which packets are waiting. If a mailbox is full, the next packet

@@ -28,6 +28,8 @@ pub enum Message {
     },
     /// The SPI and the source of a sampled ESP packet for which the worker has no SA.
     UnknownSpi(ChildSpi, std::net::IpAddr),
+    /// The peers of these IKE SAs send packets on stale Child SAs.
+    PeersWaiting(Vec<Spi>),
     Command(SaCommand, Option<oneshot::Sender<bool>>),
     /// An administrator's request to initiate a connection of this segment.
     Start {

@@ -294,7 +294,12 @@ impl SegmentActor {
                 }
             }
             Message::Active(children) => self.accounts.on_active(&self.context.cluster.state(), &children),
-            Message::UnknownSpi(child, peer) => self.unknown_spi(child, peer),
+            Message::UnknownSpi(child, peer) => {
+ if self.context.cluster.state().find_child(child).is_none() { self.endpoint.unknown_child(child, peer); }
+}
+            Message::PeersWaiting(spis) => {
+                self.engine(|endpoint, ctx| spis.into_iter().for_each(|spi| endpoint.prioritize_recovery(spi, ctx)));
+            }
             Message::Command(command, answer) => {
                 let accepted = self.engine(|endpoint, ctx| endpoint.command(command, ctx));
                 self.hurry();

@@ -48,6 +48,20 @@ fn a_full_queue_delays_events_and_loses_none() {
 }
 
 #[test]
+fn unknown_spis_are_reported_once_each_and_within_a_limit() {
+    let mut env = TestWorker::serving(1_000);
+    let mut send = |spis: &mut dyn Iterator<Item = u32>| {
+        spis.for_each(|spi| env.receive_outer(&[&(0x0709_0000 + spi).to_be_bytes()[..], &[1; 96]].concat()));
+        env.clock.advance(100);
+        env.run_once();
+        let count = |report| if let WorkerReport::UnknownSpis(spis) = report { Some(spis.len()) } else { None };
+        Vec::from_iter(env.reported().into_iter().filter_map(count))
+    };
+    assert_eq!(send(&mut (0..300).map(|n| n % 30)), [1, 30]);
+    assert_eq!(send(&mut (0..1_000)), [256]);
+}
+
+#[test]
 fn flood_of_invalid_packets_emits_one_event() {
     let mut env = TestWorker::serving(1_000);
     for number in 0..50u8 {

@@ -64,9 +64,14 @@ impl Clients {
     /// Sends an echo through every tunnel, and repeats those without a reply until no further tunnel has answered for
     /// `patience`. Overload therefore shows as `retried`, and lost state as `lost`.
     pub fn census(&mut self, patience: Duration) -> Result<Census> {
+        self.sample_census(1, patience)
+    }
+
+    /// Like `census`, for one tunnel in `one_in`. The others stay silent.
+    pub fn sample_census(&mut self, one_in: usize, patience: Duration) -> Result<Census> {
         self.watch = None;
         self.last_reply.fill(None);
-        let mut missing: Vec<usize> = (0..self.last_reply.len()).collect();
+        let mut missing: Vec<usize> = (0..self.last_reply.len()).step_by(one_in).collect();
         let (mut retried, mut progress) = (None, Instant::now());
         while !missing.is_empty() && progress.elapsed() < patience {
             self.echo_series(&missing, CENSUS_RATE)?;
