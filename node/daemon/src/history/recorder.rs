@@ -5,8 +5,8 @@
 //!   no space or descriptors   ─> stop recording, and retry ────────────────────────┴─> a gap, and a copy is due
 //! ```
 //!
-//! The thread pauses after each batch or job for a multiple of the time that it took. That time includes waiting for a
-//! CPU and for the disk, so the history slows down when tunnels need either. Queries do not wait for a pause.
+//! The thread pauses after each batch or job for a multiple of the CPU time that it took, and so uses at most a quarter
+//! of a core. Its low priority lets the tunnels go first. Queries do not wait for a pause.
 //!
 //! An idle thread has one timer: the expiry of the oldest session, or the next save of the clock of retention.
 
@@ -19,7 +19,7 @@ use std::time::Duration;
 use crypto::Secret;
 use ipsec::types::{Millis, Spi};
 use node_config::history::Retention;
-use node_io::clock::{Clock, SystemClock};
+use node_io::clock::{Clock, SystemClock, thread_time};
 use node_observe::{HealthCode, Observe};
 use raft::{Journal, JournalEntry};
 use tokio::sync::{Notify, mpsc};
@@ -162,11 +162,12 @@ impl Recorder {
                     continue;
                 }
             };
-            let began = Instant::now();
+            let began = thread_time();
             self.signals.busy_since.store(SystemClock.now().0.max(1), Relaxed);
             self.step(job, batch_max);
             self.signals.busy_since.store(0, Relaxed);
-            self.paused_until = Some(Instant::now() + (began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+            let work = thread_time().saturating_sub(began);
+            self.paused_until = Some(Instant::now() + (work * PAUSE_FACTOR).min(PAUSE_MAX));
         }
     }
 
