@@ -22,7 +22,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use crypto::cipher::SealKey;
 use crypto::rng::Rng;
 
-use super::unknown_spis::UnknownSpis;
 use super::child::{AdvancedEdges, Child, ChildStats, MigratedChild, Preference, RetainedWindow};
 use super::claim::Claim;
 use super::hash::NumberHasher;
@@ -31,6 +30,7 @@ use super::nesting::OwnAddresses;
 use super::replay::WindowState;
 use super::selection::{Selection, Sources};
 use super::selectors::Selectors;
+use super::unknown_spis::UnknownSpis;
 use super::{DropReason, Drops, Flow, FragmentTracker, GroupCounters, Prefix};
 use crate::peer_address::Following;
 use crate::policy::Sizing;

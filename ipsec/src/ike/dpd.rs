@@ -17,6 +17,7 @@ use std::sync::Arc;
 use crate::limits;
 use crate::record::IkeRecord;
 use crate::types::Millis;
+use crate::wire::{ExchangeType, Header, NotifyType, Payloads};
 
 use super::{Action, Context, Endpoint};
 
@@ -191,6 +192,13 @@ impl CheckRate {
         let wait_ms = beyond_burst_ms.min(dpd_ms.div_ceil(2));
         (wait_ms > 0).then(|| now.after(wait_ms))
     }
+}
+
+/// Returns whether a request is a liveness check. A peer behind a NAT adds NAT detection to it (RFC 4555, 3.8).
+pub(super) fn is_check(header: &Header, payloads: &Payloads) -> bool {
+    let kinds = [NotifyType::NAT_DETECTION_SOURCE_IP, NotifyType::NAT_DETECTION_DESTINATION_IP];
+    let nat_detections = payloads.notifies().filter(|notify| kinds.contains(&notify.kind)).count();
+    header.exchange == ExchangeType::INFORMATIONAL && nat_detections == payloads.len()
 }
 
 /// Returns the pause while the log is congested. One slow commit congests it only for a moment, so the pause starts

@@ -19,8 +19,8 @@ use super::diagnosis::child::Requested;
 use super::diagnosis::{self, Cause};
 use super::fragments::Decrypted;
 use super::{
-    Action, Context, DropReason, Endpoint, Event, ExchangeResult, RekeyFailure, fragments, mobike,
-    path_change, recovery,
+    Action, Context, Decision, DropReason, Endpoint, Event, ExchangeResult, RekeyFailure, dpd, fragments,
+    mobike, path_change, recovery,
 };
 
 /// The result of processing a peer's request.
@@ -191,6 +191,9 @@ impl Endpoint {
         if verdict == Verdict::Refuse {
             return Err(DropReason::NoConnection);
         }
+        // On another path, the same request tests that path for a move.
+        let is_on_path = ends == (record.ike_path().local, record.ike_path().peer);
+        let may_wait = is_on_path && payloads.as_ref().is_ok_and(|it| dpd::is_check(header, it));
         let outcome = match payloads {
             Ok(payloads) if mobike::has_oversized_cookie(&payloads) => protocol_violation(record),
             Ok(payloads) => match header.exchange {
@@ -223,7 +226,10 @@ impl Endpoint {
         }
         steps.extend(outcome.steps);
         events.extend(outcome.events);
-        Ok(self.commit(record, steps, datagram.replies(&octets), events, ctx))
+        Ok(Action::Commit(Decision {
+            may_wait,
+            ..self.decide(record, steps, datagram.replies(&octets), events, ctx)
+        }))
     }
 
     pub(super) fn response(

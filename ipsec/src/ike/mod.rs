@@ -179,6 +179,8 @@ pub struct Decision {
     pub change: Change,
     pub replies: Sealed<Vec<Datagram>>,
     pub events: Vec<Event>,
+    /// The replies only answer the peer's liveness check, so the change may wait for others.
+    pub may_wait: bool,
 }
 
 /// An operation on an SA, requested by an administrator or the datapath.
@@ -541,6 +543,17 @@ impl Endpoint {
         events: Vec<Event>,
         ctx: &Context<'_>,
     ) -> Action {
+        Action::Commit(self.decide(record, steps, replies, events, ctx))
+    }
+
+    fn decide(
+        &mut self,
+        record: &IkeRecord,
+        steps: Vec<Step>,
+        replies: Vec<Datagram>,
+        events: Vec<Event>,
+        ctx: &Context<'_>,
+    ) -> Decision {
         self.collisions.note_pending(record.spi, &steps);
         if let Some(sa) = self.sas.get_mut(&record.spi) {
             // The change may remove a Child SA together with its counters.
@@ -549,7 +562,7 @@ impl Endpoint {
         }
         let change =
             Change { guard: self.guard, spi: record.spi, revision: record.revision, at: ctx.utc, steps };
-        Action::Commit(Decision { change, replies: Sealed::new(replies), events })
+        Decision { change, replies: Sealed::new(replies), events, may_wait: false }
     }
 
     /// Returns `reply` if an unprotected notify may answer `request`: it is not longer, and within this second's limit.

@@ -106,6 +106,21 @@ fn inbound_traffic_suppresses_liveness_checks() {
 }
 
 #[test]
+fn only_the_response_to_a_check_on_the_known_path_may_wait() {
+    use client::ClientCommand::{CreateChild, Delete, Liveness};
+    for (command, port_offset, expected) in
+        [(Liveness, 0, true), (Liveness, 1, false), (CreateChild, 0, false), (Delete, 0, false)]
+    {
+        let (mut lab, mut client) = connected();
+        let mut request = lab.client_command(&mut client, command)[0].reversed();
+        request.peer.set_port(request.peer.port() + port_offset);
+        let action = lab.engine(|endpoint, ctx| endpoint.handle(&request, ctx));
+        let Action::Commit(decision) = action else { panic!("{action:?}") };
+        assert_eq!(decision.may_wait, expected, "{command:?}, {port_offset}");
+    }
+}
+
+#[test]
 fn removed_connection_closes_its_sas() {
     let (mut lab, mut client) = connected();
     lab.gateway.connections.clear();

@@ -247,12 +247,22 @@ impl Cluster {
     /// Commits a change to an IKE SA, and returns its log index and the opened replies. On any error, the replies are
     /// dropped unopened.
     pub async fn commit<T>(&self, change: Change, replies: Sealed<T>) -> Result<(u64, T), ProposeError> {
+        self.commit_within(change, replies, Duration::ZERO).await
+    }
+
+    /// Like `commit`, but the change may wait for `patience` to share an entry with others.
+    pub async fn commit_within<T>(
+        &self,
+        change: Change,
+        replies: Sealed<T>,
+        patience: Duration,
+    ) -> Result<(u64, T), ProposeError> {
         if Mutant::EarlyReply.is_injected() {
             return Ok((0, replies.open()));
         }
         let wait = Some(self.state())
             .filter(|state| state.supports_batches())
-            .map(|state| batch::wait_of(&change, &state, self.node()));
+            .map(|state| batch::wait_of(&change, &state, self.node()).max(patience));
         let Some(wait) = wait else {
             return Ok((Box::pin(self.propose(Command::Sa(change))).await?.index, replies.open()));
         };

@@ -1,6 +1,7 @@
-//! The cost and the punctuality of liveness checks on idle tunnels: the case `dpd` of `scale`.
+//! The cost and the punctuality of liveness checks on idle tunnels: the cases `dpd` and `peer-dpd` of `scale`.
 //!
-//! The clients send nothing themselves, so the time between two IKE messages from the gateway should be the interval.
+//! In `dpd`, the clients send nothing themselves, so the time between two IKE messages from the gateway should be the interval.
+//! In `peer-dpd`, they send the checks, a little more often than the gateway would.
 //! The bytes written include snapshots only if `--seconds` spans one: with 30,000 tunnels they are six minutes apart.
 
 use std::time::{Duration, Instant};
@@ -50,6 +51,7 @@ pub fn measure(
     options: &Options,
     cluster: &Cluster,
     count: usize,
+    clients_check: bool,
     record: &mut dyn FnMut(&str, f64),
 ) -> Result {
     let (population, (_, interval_s)) = (Population::start(&cluster.client)?, interval(options));
@@ -59,6 +61,12 @@ pub fn measure(
     record(SETUPS, count as f64 / usage.wall_s);
     record(SETUP_CPU, usage.process_cpu_s * 1e3 / count as f64);
     scale::wait_for_history(cluster)?;
+    if clients_check {
+        population.run(move |clients| {
+            clients.check_every(Duration::from_secs(interval_s.into()).mul_f64(0.98));
+            Ok(())
+        })?;
+    }
     // The first check of the last tunnel must have been due.
     std::thread::sleep(Duration::from_secs(interval_s.into()));
     let take = || population.run(|clients| Ok(clients.take_ike_activity()));

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! That is the case `defaults`, which alone runs unless others are named. `history` is the same with DPD off, and
-//! `no-history` also turns the session history off. `dpd` measures liveness checks instead (`liveness`), and `access` the
+//! `no-history` also turns the session history off. `dpd` and `peer-dpd` measure liveness checks instead (`liveness`), and `access` the
 //! cost of access rules.
 
 use std::fs::File;
@@ -49,6 +49,7 @@ const DEFAULTS: &str = "defaults";
 const HISTORY: &str = "history";
 const NO_HISTORY: &str = "no-history";
 const DPD: &str = "dpd";
+const PEER_DPD: &str = "peer-dpd";
 const ACCESS: &str = "access";
 
 pub const SETUPS: &str = "set-ups per second";
@@ -84,7 +85,7 @@ const RETRIED: &str = "tunnels that needed a retry afterwards";
 pub const LOST: &str = "tunnels lost afterwards";
 
 pub fn cases() -> Vec<&'static str> {
-    vec![DEFAULTS, HISTORY, NO_HISTORY, DPD, ACCESS]
+    vec![DEFAULTS, HISTORY, NO_HISTORY, DPD, PEER_DPD, ACCESS]
 }
 
 /// Returns the numbers of tunnels in ascending order.
@@ -117,14 +118,17 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
                 let (dpd, dpd_s) = dpd_of(options, case);
                 let cluster = start_cluster(env, options, dpd, case != NO_HISTORY)?;
                 match case {
-                    DPD => liveness::measure(env, options, &cluster, count, &mut record).context(&name),
+                    DPD | PEER_DPD => {
+                        liveness::measure(env, options, &cluster, count, case == PEER_DPD, &mut record)
+                            .context(&name)
+                    }
                     _ => measure(env, options, cluster, count, dpd_s, &mut record).context(&name),
                 }
             })?;
         }
     }
     options.write("scale.csv", &samples.csv())?;
-    if let Some(case) = cases.iter().find(|case| **case != DPD) {
+    if let Some(case) = cases.iter().find(|case| ![DPD, PEER_DPD].contains(case)) {
         options.write("scale.svg", &draw(&samples, &counts, case, dpd_of(options, case).0)?)?;
     }
     Ok(cases.iter().map(|case| table(options, &samples, &counts, case)).chain(tables).collect())
@@ -132,7 +136,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
 
 /// Returns the value of `dpd` in a case, as text and in seconds.
 fn dpd_of(options: &Options, case: &str) -> (&'static str, u32) {
-    if [DEFAULTS, DPD].contains(&case) { liveness::interval(options) } else { ("0s", 0) }
+    if [DEFAULTS, DPD, PEER_DPD].contains(&case) { liveness::interval(options) } else { ("0s", 0) }
 }
 
 /// Starts three nodes with this DPD interval and a pool for any number of tunnels.
@@ -338,8 +342,10 @@ fn table(options: &Options, samples: &Samples, counts: &[usize], case: &str) -> 
     columns.push("last / first");
     columns.extend(options.baseline.is_some().then_some("last / its baseline"));
     let (mut table, figures) = match case {
-        DPD => {
-            let title = format!("three nodes, idle tunnels, dpd = {}", liveness::interval(options).0);
+        DPD | PEER_DPD => {
+            let checker = if case == DPD { "the gateway checks" } else { "check the gateway" };
+            let title =
+                format!("three nodes, idle tunnels that {checker}, dpd = {}", liveness::interval(options).0);
             (Table::new(title, &columns), liveness::FIGURES.to_vec())
         }
         _ => layout(case, dpd_of(options, case).0, &columns),

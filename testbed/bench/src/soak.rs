@@ -30,7 +30,8 @@ enum Phase {
     FewSend,
 }
 
-const PHASES: [(&str, Phase); 3] = [("idle", Phase::Idle), ("cold-start", Phase::ColdStart), ("few-send", Phase::FewSend)];
+const PHASES: [(&str, Phase); 3] =
+    [("idle", Phase::Idle), ("cold-start", Phase::ColdStart), ("few-send", Phase::FewSend)];
 
 pub fn cases() -> Vec<&'static str> {
     names_of(&PHASES)

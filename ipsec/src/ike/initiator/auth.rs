@@ -187,7 +187,7 @@ impl Endpoint {
         let steps = vec![Step::Establish(Box::new(record))];
         let change = Change { guard: self.guard, spi, revision: Revision::default(), at: ctx.utc, steps };
         let replies = Sealed::new(datagrams);
-        Ok(Action::Commit(Decision { change, replies, events: vec![answered] }))
+        Ok(Action::Commit(Decision { change, replies, events: vec![answered], may_wait: false }))
     }
 
     /// Returns the child to request in IKE_AUTH, and its remote selectors. A child without any must not keep the others

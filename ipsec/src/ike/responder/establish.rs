@@ -93,7 +93,7 @@ impl Endpoint {
         half_open.busy = true;
         // The decision is repeated from this if another segment takes the inner address first.
         half_open.verified = Some(Box::new(auth));
-        Ok(Action::Commit(Decision { change, replies, events }))
+        Ok(Action::Commit(Decision { change, replies, events, may_wait: false }))
     }
 
     /// Adds the inner addresses and the first Child SA to `record` and `response`, or the notify that refuses both.

@@ -246,7 +246,7 @@ impl Lab {
 
     /// Applies a decision and opens its replies.
     pub fn commit(&mut self, decision: Decision) -> Result<Vec<Datagram>, Refusal> {
-        let Decision { change, replies, events } = decision;
+        let Decision { change, replies, events, .. } = decision;
         let spi = change.spi;
         match self.apply(&change) {
             Ok(()) => {

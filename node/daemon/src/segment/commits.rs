@@ -39,7 +39,8 @@ pub(super) enum Completion {
         spi: Spi,
         outcome: CommitOutcome,
         events: Vec<ipsec::ike::Event>,
-        started_at: Instant,
+        /// `None` if the change was meant to wait.
+        started_at: Option<Instant>,
     },
     Reserve,
     /// The change was not proposed: another local segment had reserved its addresses. That reservation has now ended.
@@ -72,7 +73,7 @@ impl SegmentActor {
         if window_commit::is_suitable(&decision) {
             return self.commit_window(decision);
         }
-        let Decision { change, replies, events } = decision;
+        let Decision { change, replies, events, .. } = decision;
         let spi = change.spi;
         let addresses = addresses_of(&change);
         // Another segment of this node may be committing the same inner address. The decision is repeated after that.
@@ -94,7 +95,7 @@ impl SegmentActor {
         let events = PendingReport::new(&self.context.observe, receipt, events, ike_events::report_all);
         self.commits.spawn_boxed(async move {
             let started_at = Instant::now();
-            let outcome = commit(&cluster, change, replies).await;
+            let outcome = commit(&cluster, change, replies, Duration::ZERO).await;
             if let (CommitOutcome::Applied { index, .. }, Some((rpc, gateway))) = (&outcome, routing) {
                 peer_routes::wait(&cluster, &rpc, &gateway, spi, *index).await;
             }
@@ -166,12 +167,14 @@ impl SegmentActor {
     }
 }
 
+/// Commits a change, which may wait for others for `patience`.
 pub(super) async fn commit(
     cluster: &raft::Cluster,
     change: Change,
     replies: Sealed<Vec<Datagram>>,
+    patience: Duration,
 ) -> CommitOutcome {
-    match cluster.commit(change, replies).await {
+    match cluster.commit_within(change, replies, patience).await {
         Ok((index, datagrams)) => CommitOutcome::Applied { index, datagrams },
         Err(ProposeError::Unknown) => {
             // Boxed, because the future is large and every commit task would otherwise have room for it.

@@ -20,7 +20,13 @@ use crate::segment::Message;
 use crate::segment::mailboxes::Mailboxes;
 
 /// Runs until the workers stop, which ends the process.
-pub async fn run(mut reports: Reports, mailboxes: Mailboxes, member: MemberWatch, observe: Observe, has_own_addresses: bool) {
+pub async fn run(
+    mut reports: Reports,
+    mailboxes: Mailboxes,
+    member: MemberWatch,
+    observe: Observe,
+    has_own_addresses: bool,
+) {
     let mut dispatcher = Dispatcher { mailboxes, member, has_own_addresses, observe };
     while let Some(report) = reports.recv().await {
         match report {

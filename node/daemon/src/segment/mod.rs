@@ -289,16 +289,21 @@ impl SegmentActor {
             }
             Message::PeerMoved { ike, local, peer } => {
                 let action = self.engine(|endpoint, ctx| endpoint.peer_moved(ike, (local, peer), ctx));
-                if let Some(action) = action {
-                    self.execute(action).await;
+                match action {
+                    Some(action) => self.execute(action).await,
+                    None => self.hurry(),
                 }
             }
             Message::Active(children) => self.accounts.on_active(&self.context.cluster.state(), &children),
             Message::UnknownSpi(child, peer) => {
- if self.context.cluster.state().find_child(child).is_none() { self.endpoint.unknown_child(child, peer); }
-}
+                if self.context.cluster.state().find_child(child).is_none() {
+                    self.endpoint.unknown_child(child, peer);
+                }
+            }
             Message::PeersWaiting(spis) => {
-                self.engine(|endpoint, ctx| spis.into_iter().for_each(|spi| endpoint.prioritize_recovery(spi, ctx)));
+                self.engine(|endpoint, ctx| {
+                    spis.into_iter().for_each(|spi| endpoint.prioritize_recovery(spi, ctx))
+                });
             }
             Message::Command(command, answer) => {
                 let accepted = self.engine(|endpoint, ctx| endpoint.command(command, ctx));

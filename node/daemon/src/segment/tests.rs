@@ -251,7 +251,12 @@ async fn events_are_reported_once_if_the_change_applies_without_its_proposal() {
         let change = Change { guard, spi, revision, at: now, steps: vec![Step::Remove { why }] };
         let events =
             vec![Event::Recovered { ike: (&record).into() }, Event::Down { ike: (&record).into(), why }];
-        actor.commit(Decision { change: change.clone(), replies: Sealed::new(Vec::new()), events });
+        actor.commit(Decision {
+            change: change.clone(),
+            replies: Sealed::new(Vec::new()),
+            events,
+            may_wait: false,
+        });
         actor.commits.shutdown().await;
         let actor = (!stops_first).then_some(actor);
         assert_eq!(cluster.propose(Command::Sa(change)).await.is_err(), is_stale);
@@ -283,7 +288,12 @@ async fn liveness_check_notifies_no_subscriber() {
     ] {
         let revision = cluster.state().record(IKE).unwrap().revision;
         let change = Change { guard, spi: IKE, revision, at: Millis(2), steps: vec![step] };
-        actor.commit(Decision { change, replies: Sealed::new(Vec::new()), events: Vec::new() });
+        actor.commit(Decision {
+            change,
+            replies: Sealed::new(Vec::new()),
+            events: Vec::new(),
+            may_wait: false,
+        });
         actor.settle(Duration::from_secs(30)).await;
         assert_eq!((actor.installed[&IKE].record().revision, actor.window_commits), (revision.next(), 0));
     }

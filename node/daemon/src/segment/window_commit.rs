@@ -3,12 +3,15 @@
 //! They are by far the most frequent ones, and need none of the work of other changes: no reserved addresses, no receipt,
 //! and normally no install. The supervisor is not notified of them either (`raft::Applied`).
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use ipsec::ike::{Decision, Event};
 
 use super::commits::{CommitOutcome, commit};
 use super::*;
+
+/// The time for which the response to a peer's check waits for a shared entry. No common client retransmits before 500 ms.
+const RESPONSE_WAIT: Duration = Duration::from_millis(200);
 
 /// Returns whether the decision changes only the window, and reports nothing but a counter.
 pub(super) fn is_suitable(Decision { change, events, .. }: &Decision) -> bool {
@@ -16,14 +19,21 @@ pub(super) fn is_suitable(Decision { change, events, .. }: &Decision) -> bool {
 }
 
 impl SegmentActor {
-    pub(super) fn commit_window(&mut self, Decision { change, replies, events }: Decision) {
+    pub(super) fn commit_window(&mut self, Decision { change, replies, events, may_wait }: Decision) {
+        let patience = if may_wait { RESPONSE_WAIT } else { Duration::ZERO };
         let (spi, cluster) = (change.spi, self.context.cluster.clone());
         self.uncommitted.insert(spi);
         self.meters.cancel_removal(spi);
         self.window_commits += 1;
         self.commits.spawn_boxed(async move {
-            let started_at = Instant::now();
-            Completion::Window { spi, outcome: commit(&cluster, change, replies).await, events, started_at }
+            // The metric shows how slow the log is, so it leaves out a deliberate wait.
+            let started_at = (!may_wait).then(Instant::now);
+            Completion::Window {
+                spi,
+                outcome: commit(&cluster, change, replies, patience).await,
+                events,
+                started_at,
+            }
         });
     }
 
@@ -39,7 +49,7 @@ impl SegmentActor {
         spi: Spi,
         outcome: CommitOutcome,
         events: Vec<Event>,
-        started_at: Instant,
+        started_at: Option<Instant>,
     ) {
         self.window_commits -= 1;
         let CommitOutcome::Applied { index, datagrams } = outcome else {
@@ -55,7 +65,9 @@ impl SegmentActor {
         let mut commands = if is_synced { Vec::new() } else { self.sync_record(&state, spi) };
         drop(state);
         if !datagrams.is_empty() {
-            self.context.observe.metrics().record_ike_reply_wait(started_at.elapsed());
+            if let Some(started_at) = started_at {
+                self.context.observe.metrics().record_ike_reply_wait(started_at.elapsed());
+            }
             commands.push(WorkerCommand::Send(datagrams));
         }
         self.send_to_worker(commands).await;

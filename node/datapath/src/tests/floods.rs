@@ -54,7 +54,8 @@ fn unknown_spis_are_reported_once_each_and_within_a_limit() {
         spis.for_each(|spi| env.receive_outer(&[&(0x0709_0000 + spi).to_be_bytes()[..], &[1; 96]].concat()));
         env.clock.advance(100);
         env.run_once();
-        let count = |report| if let WorkerReport::UnknownSpis(spis) = report { Some(spis.len()) } else { None };
+        let count =
+            |report| if let WorkerReport::UnknownSpis(spis) = report { Some(spis.len()) } else { None };
         Vec::from_iter(env.reported().into_iter().filter_map(count))
     };
     assert_eq!(send(&mut (0..300).map(|n| n % 30)), [1, 30]);

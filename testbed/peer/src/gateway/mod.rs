@@ -227,7 +227,7 @@ impl Gateway {
         self.owner.silences.insert((at, spi), silence_ms);
     }
 
-    fn commit(&mut self, Decision { change, replies, events }: Decision) {
+    fn commit(&mut self, Decision { change, replies, events, .. }: Decision) {
         let (spi, segment) = (change.spi, change.guard.segment);
         let result = if self.refuses_commits && self.random.one_in(50) {
             Err(record::Refusal::Stale.into())
