@@ -18,8 +18,8 @@ pub struct Liveness {
     pub flapping: BTreeSet<NodeId>,
     /// The nodes whose disk or links are worse than the others' (`judgement`).
     pub suspects: BTreeSet<NodeId>,
-    /// Those of them whose fault is proven.
-    pub faulty: BTreeSet<NodeId>,
+    /// Those of them that take nothing over, even as a standby: their fault is proven, or they would stay despite it.
+    pub excluded: BTreeSet<NodeId>,
     /// The standbys that the log has replaced without the owner's knowledge (`standbys`).
     pub former_standbys: BTreeMap<Segment, NodeId>,
     /// The segments with clients of `snat = "node"`, whose connections a move would end.

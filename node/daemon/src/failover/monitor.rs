@@ -109,7 +109,12 @@ impl PeerMonitor {
         liveness.flapping.extend(self.0.own.load().declines_segments.then_some(me));
         let judgement = self.judgement();
         liveness.suspects.clone_from(&judgement.suspects);
-        liveness.faulty = judgement.faulty.keys().copied().collect();
+        let is_excluded = |node: &&NodeId| {
+            judgement.faulty.contains_key(node)
+                || self.has_nat(&state, **node)
+                || state.members().has_own_addresses(**node)
+        };
+        liveness.excluded = judgement.suspects.iter().filter(is_excluded).copied().collect();
         liveness.failed_moves.clone_from(&judgement.failed_links);
         liveness.unfit = self.0.settings.get().map(|settings| settings.unfit(&state)).unwrap_or_default();
         liveness.pinned = self.0.pinned.borrow().clone();
@@ -150,7 +155,7 @@ impl PeerMonitor {
         let has_own_addresses = state.members().has_own_addresses(node);
         let is_holder = !has_own_addresses && owned().any(|segment| segment == Segment(0));
         let traffic = Traffic {
-            has_nat: owned().any(|segment| self.0.pinned.borrow().contains(&segment)),
+            has_nat: self.has_nat(state, node),
             own_tunnels: has_own_addresses.then(|| state.sas().count(owned()).ike > 0),
             relays_for_others: is_holder || self.0.settings.get().is_some_and(ClusterSettings::is_external),
             has_missed_move: self
@@ -162,6 +167,11 @@ impl PeerMonitor {
         };
         let is_draining = state.members().get(node).is_some_and(|member| member.draining != Draining::No);
         is_draining || !traffic.stays_despite(fault)
+    }
+
+    /// Returns whether `node` has clients of `snat = "node"`.
+    fn has_nat(&self, state: &State, node: NodeId) -> bool {
+        state.segments().owned_by(node).any(|(segment, _)| self.0.pinned.borrow().contains(&segment))
     }
 
     /// Returns how long a stalled commit should be left alone. A new era restarts every node, which ends the connections with

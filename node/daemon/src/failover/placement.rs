@@ -133,7 +133,7 @@ struct Nodes {
     eligible: BTreeSet<NodeId>,
     /// Eligible nodes that can accept more segments now.
     ready: BTreeSet<NodeId>,
-    /// Those, and the suspects whose fault is not proven. Only a standby has a segment's copies, so it is worth that risk.
+    /// Those, and gateways that drain or are only suspected. No other node has the copies that a standby has.
     usable_standbys: BTreeSet<NodeId>,
     former_standbys: BTreeMap<Segment, NodeId>,
     failed_moves: BTreeSet<(NodeId, NodeId)>,
@@ -164,13 +164,15 @@ impl Nodes {
             voters().filter(|member| Some(rank(member)) == best).map(|member| member.id).collect();
         let able = |node: &NodeId| view.liveness.is_available(state, *node, LAG_ENTRIES_MAX);
         let ready = eligible.iter().copied().filter(able).collect();
-        let alive = alive.iter().map(|member| member.id).collect();
-        let is_usable = |node: &NodeId| {
-            view.liveness.is_current(state, *node, LAG_ENTRIES_MAX) && !view.liveness.faulty.contains(node)
+        let is_usable = |member: &&&Member| {
+            let (is_cut_off, is_unfit, ..) = rank(member);
+            best.is_some_and(|best| (is_cut_off, is_unfit) == (best.0, best.1))
+                && view.liveness.is_current(state, member.id, LAG_ENTRIES_MAX)
+                && !view.liveness.excluded.contains(&member.id)
         };
         Nodes {
-            alive,
-            usable_standbys: eligible.iter().copied().filter(is_usable).collect(),
+            alive: alive.iter().map(|member| member.id).collect(),
+            usable_standbys: voters().filter(is_usable).map(|member| member.id).collect(),
             eligible,
             ready,
             former_standbys: view.liveness.former_standbys.clone(),
@@ -279,7 +281,9 @@ impl Planner {
     /// Moves segments off draining nodes, if another node is ready to accept them.
     fn drain(&mut self, nodes: &Nodes) {
         for at in 0..self.entries.len() {
-            let Some(owner) = self.entries[at].planned_owner() else { continue };
+            let Some(owner) = self.entries[at].owner.filter(|_| self.entries[at].to.is_none()) else {
+                continue;
+            };
             if nodes.eligible.contains(&owner) || !nodes.alive.contains(&owner) {
                 continue;
             }
@@ -345,7 +349,8 @@ impl Planner {
             *count -= 1;
         }
         entry.to = Some((to, reason, cause));
-        *self.load.get_mut(&to).expect("only eligible nodes receive segments") += 1;
+        // A standby that drains has no share.
+        self.load.entry(to).and_modify(|count| *count += 1);
     }
 
     fn assigns(&self, state: &State, at: Millis) -> Vec<Assign> {

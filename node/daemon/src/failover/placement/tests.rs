@@ -250,8 +250,21 @@ fn suspect_standby_takes_over_unless_its_fault_is_proven() {
     cluster.silence(silent);
     cluster.liveness.suspects.insert(suspect);
     assert_eq!(targets(&cluster), [sound, suspect]);
-    cluster.liveness.faulty.insert(suspect);
+    cluster.liveness.excluded.insert(suspect);
     assert_eq!(targets(&cluster), [sound]);
+}
+
+#[test]
+fn draining_standby_takes_over_and_then_passes_the_segments_on() {
+    let mut cluster = TestCluster::settled(3);
+    let [other, draining, silent] = ids(&cluster)[..] else { panic!("three nodes") };
+    cluster.drain(draining, Draining::UntilUndrain);
+    cluster.silence(silent);
+    let plan = cluster.plan();
+    assert_eq!(Vec::from_iter(plan.takeovers.iter().map(|it| it.to)), [other, draining]);
+    cluster.apply_plan(plan);
+    cluster.settle();
+    assert_eq!(cluster.load(), [(other, Segment::COUNT)].into());
 }
 
 #[test]
