@@ -158,6 +158,14 @@ impl Overview {
         })
     }
 
+    /// Returns whether a voter besides `except` counts as a replica, but has not yet flushed the entry `index`.
+    pub fn awaits_flush(&self, index: u64, except: NodeId) -> bool {
+        let leader = self.raft.leader.and_then(|leader| self.stats.get(&leader)?.replica.as_ref());
+        let is_behind =
+            |voter: NodeId| leader.and_then(|it| it.matched.get(&voter.0)).is_some_and(|it| *it < index);
+        self.raft.voters.iter().any(|&voter| voter != except && self.replicates(voter) && is_behind(voter))
+    }
+
     /// Returns whether the voters that `counts` accepts are a majority of each set.
     pub fn has_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         self.raft.voter_sets.iter().all(|set| set.iter().filter(|it| counts(**it)).count() > set.len() / 2)

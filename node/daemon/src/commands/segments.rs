@@ -15,13 +15,21 @@ use crate::cluster::stats::StatsRequest;
 use crate::daemon::Daemon;
 use crate::segment::migration;
 
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 impl Handle<call::Drain> for Daemon {
     async fn handle(&self, call::Drain { node, deadline_ms }: call::Drain) -> ControlResult<api::Drained> {
         let cluster = self.member()?;
         let node = self.find_node(&cluster, node.as_deref())?;
         let (wanted, timeout) = (Draining::UntilUndrain, Duration::from_millis(deadline_ms));
         let done = drain::drain(&cluster, &self.rpc, node.id, wanted, timeout).await?;
-        let overview = self.overview(StatsRequest::default()).await?;
+        // On an idle log, the drain is the first write to show a stalled disk. The wait ends once that voter counts as lagging.
+        let (index, ended) = (cluster.state().applied(), Instant::now());
+        let mut overview = self.overview(StatsRequest::default()).await?;
+        while overview.awaits_flush(index, node.id) && done.took + ended.elapsed() < timeout {
+            tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
+            overview = self.overview(StatsRequest::default()).await?;
+        }
         let share = |status: api::NodeStatus| api::Share { node: status.name, segments: status.segments };
         let without = overview.quorum_while_stopped(node.id);
         Ok(api::Drained {
