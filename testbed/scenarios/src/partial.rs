@@ -6,6 +6,7 @@ use testbed_net::fixtures::partial::Direction::{self, Both, Inbound, Outbound};
 use testbed_net::fixtures::partial::Extent::{AllPeers, OnePeer};
 use testbed_net::fixtures::partial::{PartialFault, PartialFixture, Resource, Role};
 use testbed_net::world::cluster::{CLUSTER_PORT, LINK_DEVICE};
+use testbed_net::world::disk::DiskFault;
 
 use crate::prelude::*;
 
@@ -14,6 +15,8 @@ scenarios! {
     "partial::disk" => |env| taken_out(env, Resource::Disk, Both, Role::Follower, "cannot flush its log"),
     /// the leader's disk stalls: it keeps serving, and enforces revisions that change its networks
     "partial::leader_disk" => leader_disk,
+    /// a drain gives nothing to a node whose disk has just stalled, and does not count it as spare
+    "partial::drain_beside_stall" => drain_beside_stall,
     /// the holder can no longer be dialled over TCP
     "partial::tcp" => |env| taken_out(env, Resource::TcpPort, Inbound, Role::Holder, "TCP port 7400 is blocked from"),
     /// the leader's large frames are lost
@@ -90,6 +93,30 @@ fn leader_disk(env: &TestEnv) -> Result {
         cluster.node(partial.peer).apply(&gateway.toml())?;
     }
     expect_none_was_faulty(cluster)
+}
+
+fn drain_beside_stall(env: &TestEnv) -> Result {
+    let fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let cluster = &fixture.cluster;
+    let (leader, drained) = (cluster.leader()?, cluster.follower()?);
+    for stalled in [leader, cluster.other_than(&[leader, drained])?] {
+        cluster.undrain(drained)?;
+        cluster.wait_rebalanced()?;
+        let before = cluster.placement()?;
+        let stall = cluster.inject_disk_fault(stalled, DiskFault::Slow(10 * TIMEOUT))?;
+        let result = cluster.node(drained).json(&["drain"])?;
+        ensure!(result["safe_to_stop"] == false, "beside {stalled}: {result}");
+        // A leader learns of its segments without its disk.
+        if stalled != leader {
+            let after = cluster.node(leader).json(&["segments"])?;
+            let epochs =
+                after["segments"].as_array().context("no segments")?.iter().map(|it| it["epoch"].as_u64());
+            let mut given = before.iter().zip(epochs).filter(|(place, _)| place.owner == Some(drained));
+            ensure!(given.all(|(place, epoch)| epoch == Some(place.epoch + 1)), "a segment has moved twice");
+        }
+        stall.end()?;
+    }
+    Ok(())
 }
 
 fn one_link(env: &TestEnv) -> Result {

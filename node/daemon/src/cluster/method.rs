@@ -70,7 +70,7 @@ methods! {
     SILENCE = 12, SilenceRequest => SilenceResponse, since 2;
     /// Waits for a node's routes to connected peers (`segment::peer_routes`).
     ROUTED = 13, RoutedIndex => RoutedIndex, since 2;
-    /// Waits until a node has applied a log index (`commands::applied`).
+    /// Waits until a node has applied a log index (`cluster::applied`).
     APPLIED = 15, u64 => u64, since 2;
     /// Requests a node's counters for each connection (`commands::usage`).
     USAGE = 16, UsageRequest => UsageReport, since 2;

@@ -1,5 +1,6 @@
 //! Communication between nodes outside Raft: RPC, datagrams, cluster time, statistics and draining.
 
+pub mod applied;
 pub mod drain;
 pub mod member_watch;
 pub mod mesh;

@@ -1,44 +1,20 @@
 //! Checks the cluster version before a change of the replicated state, and confirms afterwards that every
 //! live node has applied it.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use node_api::Unanswered;
 use node_api::error::UserError;
 use node_control::ControlResult;
 use node_control::config::ConfigStore as _;
 use raft::Cluster;
 use raft::state::NodeId;
-use tokio::time::{Instant, sleep};
 
 use crate::cluster::method;
 use crate::daemon::Daemon;
 use crate::failover::takeover;
 
-/// Time that a node waits for an entry before it reports its applied index. Less than the timeout of `fan_out`.
-const APPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
-
 pub(super) const FAULTY_OWNER: &str = "it is faulty and still carries tunnels; drain it";
 
 impl Daemon {
-    /// Registers the handler that waits for a log index, and responds with the applied index.
-    pub fn serve_applied(self: &Arc<Self>) {
-        let daemon = Arc::downgrade(self);
-        self.rpc.register(method::APPLIED, move |_, index: u64| {
-            let cluster = daemon.upgrade().and_then(|daemon| daemon.cluster());
-            async move {
-                let applied = || cluster.as_ref().map_or(0, |cluster| cluster.state().applied());
-                let deadline = Instant::now() + APPLY_TIMEOUT;
-                while applied() < index && Instant::now() < deadline {
-                    sleep(POLL_INTERVAL).await;
-                }
-                applied()
-            }
-        });
-    }
-
     /// Returns the cluster once this node is up to date. Fails, naming `command`, at cluster version 1.
     pub(super) async fn upgraded_cluster(&self, command: &str) -> ControlResult<Cluster> {
         self.catch_up().await?;

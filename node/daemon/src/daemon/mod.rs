@@ -385,7 +385,6 @@ impl Daemon {
     async fn spawn_services(self: &Arc<Self>, starts_as_member: bool) -> Result<(), UserError> {
         self.serve_events();
         self.serve_log_level();
-        self.serve_applied();
         let daemon = self.clone();
         self.spawn("audit", async move { daemon.audit.backlog.run(daemon.member.clone()).await });
         let context = HealthContext {

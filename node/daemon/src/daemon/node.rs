@@ -25,6 +25,7 @@ use tokio::sync::watch;
 
 use super::failover::{self, PeerLinks};
 use super::{member, restore};
+use crate::cluster::applied;
 use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::mesh::MeshPort;
 use crate::cluster::replication::ReplicationMonitor;
@@ -104,6 +105,8 @@ impl Node {
         peer_links: Arc<dyn PeerLinks>,
         rpc: Rpc,
     ) -> Arc<Node> {
+        let member = MemberWatch::default();
+        applied::register_handler(&rpc, member.clone());
         Arc::new(Node {
             peer_monitor: PeerMonitor::new(config.timing.suspect_ms, config.timing.probe_ms),
             radius: RadiusClient::new(observe.clone()),
@@ -121,7 +124,7 @@ impl Node {
             history: History::default(),
             snat: Default::default(),
             hangs: HangState::default(),
-            member: MemberWatch::default(),
+            member,
             stop: watch::Sender::new(false),
             network: Mutex::default(),
             evacuated: watch::Sender::new(false),

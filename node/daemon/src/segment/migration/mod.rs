@@ -17,7 +17,7 @@
 //!
 //! | failure | result |
 //! |---|---|
-//! | the log stalls, or the target rejects Open or times out | no change: the owner continues in its epoch |
+//! | the log stalls, or the target does not follow it, rejects Open or times out | no change: the owner continues in its epoch |
 //! | the target crashes later, or the Assign is rejected | the owner assigns to itself and continues in the next epoch |
 //! | a segment's actor has failed | the segment moves without migrated state |
 //! | the owner crashes | normal takeover, with the migrated state if it was sent |
@@ -53,6 +53,7 @@ use super::NodeContext;
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::time::ClusterClock;
+use crate::failover::monitor::PeerMonitor;
 use crate::runtime::actor::Mailbox;
 use crate::segment::supervisor::SupervisorRequest;
 use crate::snat::SourceNat;
@@ -99,6 +100,7 @@ pub struct Migrator {
     migration_store: MigrationStore,
     filter: FilterHandle,
     snat: SourceNat,
+    monitor: PeerMonitor,
     cluster_clock: ClusterClock,
     /// Allows one outgoing batch at a time, which bounds the forwarded packets and the transferred state.
     transfer_lock: Arc<Mutex<()>>,
@@ -117,6 +119,7 @@ impl Migrator {
             migration_store,
             filter,
             snat: ctx.snat.clone(),
+            monitor: ctx.monitor.clone(),
             cluster_clock,
             transfer_lock: Arc::default(),
         };

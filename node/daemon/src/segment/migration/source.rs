@@ -5,15 +5,19 @@ use ipsec::types::{Epoch, Segment};
 use node_datapath::WorkerCommand;
 use node_datapath::held::DigestKey;
 use raft::ProposeError;
-use raft::state::{Assign, Cause, Command, NodeId};
+use raft::state::{Assign, Cause, Command, Member, NodeId};
 use tokio::sync::oneshot;
 
 use super::wire::{MigrateRequest, Part};
 use super::{Migrator, STEP_TIMEOUT, call};
+use crate::cluster::method;
 use crate::segment::supervisor::SupervisorRequest;
 
 /// Child SAs in the segments that move together. Their state takes a few milliseconds to transfer.
 const GROUP_CHILDREN_MAX: u64 = 400;
+
+/// Each waits for 1.5 s, so two outlast a flush of the slowest disk that keeps its segments.
+const APPLIED_ATTEMPTS: usize = 2;
 
 impl Migrator {
     /// Moves the owned `segments`, at the given epochs, to `to`. On error, this node continues to serve those that have
@@ -59,6 +63,7 @@ impl Migrator {
         if to == self.cluster.node() {
             return Err("the target already owns the segments".into());
         }
+        self.await_applied(member, state.applied()).await?;
         self.snat.begin_move(to, &segments).await?;
         self.record_forwarded(&segments).await?;
         let incarnation = match call(&self.rpc, to, &MigrateRequest::open(&segments), STEP_TIMEOUT).await {
@@ -93,6 +98,23 @@ impl Migrator {
             }
             Err(error) => Err(self.abort_transfer(to, &segments, error.to_string()).await),
         }
+    }
+
+    /// Waits until `target` has applied the entry `index`. One whose disk has just stalled would not learn of the assignment.
+    async fn await_applied(&self, target: &Member, index: u64) -> Result<(), String> {
+        if !method::APPLIED.is_known_to(target) {
+            return Ok(());
+        }
+        for _ in 0..APPLIED_ATTEMPTS {
+            let applied = self.rpc.call(target.id, method::APPLIED, &index, STEP_TIMEOUT).await;
+            if applied.map_err(|error| error.to_string())? >= index {
+                return Ok(());
+            }
+            if self.monitor.judgement().suspects.contains(&target.id) {
+                break;
+            }
+        }
+        Err("the target does not follow the log".into())
     }
 
     /// Starts recording digests of forwarded packets, before the target also starts to receive them.

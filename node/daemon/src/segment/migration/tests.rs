@@ -43,6 +43,7 @@ impl Fixture {
     async fn move_segment(&self, responder: Responder) -> Result<(), String> {
         let rpc = self.member.network.connect(self.next);
         let (requests, by) = (self.requests.clone(), self.reported_incarnation.map(|it| it.0));
+        rpc.register(method::APPLIED, |_, index| std::future::ready(index));
         rpc.register(method::MIGRATE, move |from, request: MigrateRequest| {
             assert_eq!(from, OWNER);
             let kind = match request.kind {
