@@ -27,7 +27,7 @@ use crate::transport::{Lane, Reply, Request, RequestVote};
 use crate::types::RaftStatus;
 
 /// Time for an intact voter to restart or reconnect, and for a leader to reach this node.
-const GRACE: Duration = Duration::from_secs(3);
+pub(super) const GRACE: Duration = Duration::from_secs(3);
 
 /// Election timeouts without a leader before the first poll.
 const LEADERLESS_TIMEOUTS: u32 = 3;

@@ -4,22 +4,28 @@
 //!   this node lacks its entries or cannot propose its own start,
 //!   and reaches a majority without it ───────────────────────────────> it refuses its heartbeats and vote requests
 //!   entries wait or no majority confirms it, and this disk works ────> `recovery` may start a new era
+//!   that has not happened after `ERA_WAIT` ──────────────────────────> it refuses the leader too
 //! ```
 //!
 //! Each must last for `lag_max`, and the second also for `Cluster::set_stall_patience`. The probes usually end such a fault earlier, but a node sends none until its start is
 //! committed. Refusing a request is always safe in Raft.
 
 use std::sync::Weak;
+use std::time::Duration;
 
 use crate::adapter::AppendSummary;
 use crate::cluster::Inner;
-use crate::cluster::recovery::reaches_majority;
+use crate::cluster::recovery::{GRACE, reaches_majority};
 use crate::state::NodeId;
 use crate::store::LogId;
 use crate::transport::LinkError;
 
 /// A leader is ignored for this many times the wait. That covers the start of a new era by a node of low rank.
 const IGNORED_WAITS: u32 = 4;
+
+/// The time in which a leader starts a new era itself. With a stalled disk it cannot, and its heartbeats prevent any other
+/// node's campaign.
+const ERA_WAIT: Duration = GRACE.saturating_add(Duration::from_millis(500));
 
 /// The pings of an idle connection add up to this only after many seconds.
 const PROGRESS_BYTES: u64 = 1_024;
@@ -69,6 +75,7 @@ struct CommitWatch {
 pub async fn run(node: Weak<Inner>) {
     let Some(timing) = node.upgrade().map(|node| node.timing) else { return };
     let limit = timing.lag_max().div_duration_f32(timing.idle_check()) as u32;
+    let era_checks = ERA_WAIT.div_duration_f32(timing.idle_check()) as u32;
     let (mut watch, mut commits) = (Watch::default(), CommitWatch::default());
     let mut leaderless_checks = u32::MAX;
     loop {
@@ -82,7 +89,10 @@ pub async fn run(node: Weak<Inner>) {
         let has_pending = leaderless_checks < limit / 4 && status.last_log > status.committed;
         let waiting = (has_pending || is_unconfirmed).then_some(status.committed);
         let patience = node.stall_patience.lock().div_duration_f32(timing.idle_check()) as u32;
-        node.raft.set_commit_stalled(commits.check(waiting, writes) >= limit + patience);
+        let stalled_checks = commits.check(waiting, writes);
+        node.raft.set_commit_stalled(stalled_checks >= limit + patience);
+        let is_era_overdue = stalled_checks >= limit + patience + era_checks;
+        let overdue = status.leader.filter(|leader| is_era_overdue && *leader != status.node);
 
         let append = node.raft.take_last_append();
         let is_unheard = match append.filter(|_| !node.progress.is_started()) {
@@ -99,14 +109,14 @@ pub async fn run(node: Weak<Inner>) {
             received_bytes: node.received_bytes(),
             is_flushing: writes.is_some(),
         };
-        let ignored = watch.check(seen, limit);
+        let ignored = watch.check(seen, limit).or(overdue);
         if let Some(leader) = ignored.filter(|_| node.raft.ignored_leader() != ignored) {
             // Otherwise no other node could do better, and the leader must be elected again after its repair.
             if !reaches_majority(&node, &status.voter_sets, ignored).await {
                 watch = Watch::default();
                 continue;
             }
-            tracing::warn!(%leader, "the link to the leader fails in one direction: ignoring it");
+            tracing::warn!(%leader, "the leader commits nothing, or its link fails in one direction: ignoring it");
         }
         node.raft.ignore_leader(ignored);
     }
