@@ -47,6 +47,7 @@ use raft::state::{Cause, NodeId};
 pub use scheduler::{CountLock, MoveScheduler};
 pub use state::{MigratedSegment, MigrationStore};
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 use wire::{MigrateRequest, MigrateResponse};
 
 use super::NodeContext;
@@ -103,7 +104,8 @@ pub struct Migrator {
     monitor: PeerMonitor,
     cluster_clock: ClusterClock,
     /// Allows one outgoing batch at a time, which bounds the forwarded packets and the transferred state.
-    transfer_lock: Arc<Mutex<()>>,
+    /// Holds the target of the last one, and when it ended.
+    transfer_lock: Arc<Mutex<Option<(NodeId, Instant)>>>,
 }
 
 impl Migrator {

@@ -1,5 +1,7 @@
 //! The owner's side of a planned move.
 
+use std::time::Duration;
+
 use crypto::rng::{OsRng, Rng};
 use ipsec::types::{Epoch, Segment};
 use node_datapath::WorkerCommand;
@@ -7,6 +9,7 @@ use node_datapath::held::DigestKey;
 use raft::ProposeError;
 use raft::state::{Assign, Cause, Command, Member, NodeId};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::wire::{MigrateRequest, Part};
 use super::{Migrator, STEP_TIMEOUT, call};
@@ -18,6 +21,9 @@ const GROUP_CHILDREN_MAX: u64 = 400;
 
 /// Each waits for 1.5 s, so two outlast a flush of the slowest disk that keeps its segments.
 const APPLIED_ATTEMPTS: usize = 2;
+
+/// Moves to one target with shorter pauses are a series. Only the first tests the target's log, which takes a flush of its disk.
+const SERIES_GAP: Duration = Duration::from_millis(500);
 
 impl Migrator {
     /// Moves the owned `segments`, at the given epochs, to `to`. On error, this node continues to serve those that have
@@ -33,7 +39,10 @@ impl Migrator {
             split(segments, |segment| state.sas().count([segment]).children)
         };
         for group in groups {
-            self.transfer_group(to, group, cause).await?;
+            let mut last = self.transfer_lock.lock().await;
+            let is_first = last.take().is_none_or(|(target, at)| target != to || at.elapsed() > SERIES_GAP);
+            self.transfer_group(to, group, cause, is_first).await?;
+            *last = Some((to, Instant::now()));
         }
         Ok(())
     }
@@ -44,8 +53,8 @@ impl Migrator {
         to: NodeId,
         segments: Vec<(Segment, Epoch)>,
         cause: Cause,
+        is_first: bool,
     ) -> Result<(), String> {
-        let _turn = self.transfer_lock.lock().await;
         // Only a commit reopens a closed segment, so no move starts while the disks stall.
         self.cluster.barrier().await.map_err(|error| format!("the log takes no changes: {error}"))?;
         let state = self.cluster.state();
@@ -63,7 +72,9 @@ impl Migrator {
         if to == self.cluster.node() {
             return Err("the target already owns the segments".into());
         }
-        self.await_applied(member, state.applied()).await?;
+        if is_first {
+            self.await_applied(member, state.applied()).await?;
+        }
         self.snat.begin_move(to, &segments).await?;
         self.record_forwarded(&segments).await?;
         let incarnation = match call(&self.rpc, to, &MigrateRequest::open(&segments), STEP_TIMEOUT).await {
