@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use ipsec::types::Segment;
 use node_api as api;
@@ -17,6 +18,8 @@ use crate::cluster::stats;
 use crate::cluster::stats::{LeaseStats, NodeStats, StatsRequest};
 use crate::failover::load::ClusterLoad;
 use crate::failover::witness;
+
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The round trips that a takeover adds to the lease: a commit, the fence grants and the assignment.
 const TAKEOVER_ROUND_TRIPS: u64 = 3;
@@ -158,8 +161,27 @@ impl Overview {
         })
     }
 
+    /// Like `gather`, once each voter besides `except` has flushed the applied entries or counts as lagging, or at `deadline`.
+    /// On an idle log, a command's own write is the first to show a stalled disk.
+    pub async fn after_flush(
+        cluster: &Cluster,
+        rpc: &Rpc,
+        replication: &ReplicationMonitor,
+        except: NodeId,
+        deadline: Instant,
+    ) -> Overview {
+        let index = cluster.state().applied();
+        loop {
+            let overview = Overview::gather(cluster, rpc, replication, &StatsRequest::default()).await;
+            if !overview.awaits_flush(index, except) || Instant::now() >= deadline {
+                return overview;
+            }
+            tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
+        }
+    }
+
     /// Returns whether a voter besides `except` counts as a replica, but has not yet flushed the entry `index`.
-    pub fn awaits_flush(&self, index: u64, except: NodeId) -> bool {
+    fn awaits_flush(&self, index: u64, except: NodeId) -> bool {
         let leader = self.raft.leader.and_then(|leader| self.stats.get(&leader)?.replica.as_ref());
         let is_behind =
             |voter: NodeId| leader.and_then(|it| it.matched.get(&voter.0)).is_some_and(|it| *it < index);

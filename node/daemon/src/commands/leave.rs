@@ -100,6 +100,9 @@ impl LeaveContext {
         let limit =
             if cluster.state().members().has_own_addresses(cluster.node()) { timeout / 2 } else { timeout };
         drain::drain(cluster, &self.rpc, cluster.node(), Draining::UntilUndrain, limit).await?;
+        let flushed_by = Instant::now() + timeout / 4;
+        Overview::after_flush(cluster, &self.rpc, &self.replication, cluster.node(), flushed_by).await;
+        let (_, quorum) = self.quorum_without(cluster.node()).await;
         // A removed node cannot relay. Limit the wait, so that a router that keeps sending here cannot use up the
         // timeout.
         let _ =

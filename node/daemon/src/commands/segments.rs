@@ -11,11 +11,9 @@ use raft::state::{Cause, Command, Draining};
 use super::{name_of, unserved_error};
 use crate::cluster::drain;
 use crate::cluster::propose::{proposal_error, propose_idempotent};
-use crate::cluster::stats::StatsRequest;
 use crate::daemon::Daemon;
+use crate::overview::Overview;
 use crate::segment::migration;
-
-const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Handle<call::Drain> for Daemon {
     async fn handle(&self, call::Drain { node, deadline_ms }: call::Drain) -> ControlResult<api::Drained> {
@@ -23,13 +21,8 @@ impl Handle<call::Drain> for Daemon {
         let node = self.find_node(&cluster, node.as_deref())?;
         let (wanted, timeout) = (Draining::UntilUndrain, Duration::from_millis(deadline_ms));
         let done = drain::drain(&cluster, &self.rpc, node.id, wanted, timeout).await?;
-        // On an idle log, the drain is the first write to show a stalled disk. The wait ends once that voter counts as lagging.
-        let (index, ended) = (cluster.state().applied(), Instant::now());
-        let mut overview = self.overview(StatsRequest::default()).await?;
-        while overview.awaits_flush(index, node.id) && done.took + ended.elapsed() < timeout {
-            tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
-            overview = self.overview(StatsRequest::default()).await?;
-        }
+        let deadline = tokio::time::Instant::now() + timeout.saturating_sub(done.took);
+        let overview = Overview::after_flush(&cluster, &self.rpc, &self.replication, node.id, deadline).await;
         let share = |status: api::NodeStatus| api::Share { node: status.name, segments: status.segments };
         let without = overview.quorum_while_stopped(node.id);
         Ok(api::Drained {
