@@ -83,6 +83,8 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
         let _ = is_filled.await;
     }
 
+    // A leader that has rebooted leads again before its start is committed.
+    cluster.set_stall_patience(ctx.monitor.patience_for_tunnels(&cluster.state()));
     // The leader needs this node's settings before the incarnation attracts segments.
     node.settings.exchange(&cluster.state(), &ctx.rpc, |_| true).await;
     let applied = cluster.applied();

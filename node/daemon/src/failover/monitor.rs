@@ -174,16 +174,23 @@ impl PeerMonitor {
         state.segments().owned_by(node).any(|(segment, _)| self.0.pinned.borrow().contains(&segment))
     }
 
-    /// Returns how long a stalled commit should be left alone. A new era restarts every node, which ends the connections with
-    /// NAT, and a stalled node cannot restart at its own address.
+    /// Returns how long a stalled commit should be left alone.
     pub fn stall_patience(&self, state: &State, voters: &[BTreeSet<NodeId>]) -> Duration {
+        if self.judgement().has_working_majority(voters) {
+            return Duration::from_millis(PATIENCE_MS);
+        }
+        self.patience_for_tunnels(state)
+    }
+
+    /// Like `stall_patience`, for a node that has no judgement yet. A new era restarts every node, which ends the connections with
+    /// NAT, and a stalled node cannot restart at its own address.
+    pub fn patience_for_tunnels(&self, state: &State) -> Duration {
         let has_own_tunnels = |member: &Member| {
             let owned = state.segments().owned_by(member.id).map(|(segment, _)| segment);
             state.members().has_own_addresses(member.id) && state.sas().count(owned).ike > 0
         };
-        let is_patient = self.judgement().has_working_majority(voters)
-            || !self.0.pinned.borrow().is_empty()
-            || state.members().gateways().any(has_own_tunnels);
+        let is_patient =
+            !self.0.pinned.borrow().is_empty() || state.members().gateways().any(has_own_tunnels);
         Duration::from_millis(if is_patient { PATIENCE_MS } else { 0 })
     }
 
