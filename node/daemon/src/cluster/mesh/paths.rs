@@ -130,11 +130,14 @@ impl PathSelector {
             .for_each(|path| path.full_size_valid_for = path.full_size_valid_for.saturating_sub(1));
         if self.has_full_size_response() {
             for path in &mut self.paths {
-                path.full_size_missed =
-                    if std::mem::take(&mut path.full_size_responded) { 0 } else { path.full_size_missed + 1 };
+                let has_responded = std::mem::take(&mut path.full_size_responded);
+                // A path that misses small probes too is left for that, and need not prove more to return.
+                if path.missed >= SUSPECT_ROUNDS {
+                    (path.full_size_missed, path.full_size_owed) = (0, 0);
+                    continue;
+                }
+                path.full_size_missed = if has_responded { 0 } else { path.full_size_missed + 1 };
                 path.full_size_owed = match path.full_size_missed {
-                    // A path that misses small probes too is left for that, and need not prove more to return.
-                    _ if path.missed >= SUSPECT_ROUNDS => 0,
                     0 => path.full_size_owed.saturating_sub(1),
                     1 if path.full_size_owed == 0 => 0,
                     _ => FULL_SIZE_REPAIR_ROUNDS,
@@ -290,6 +293,22 @@ mod tests {
                 (current, !large.is_empty()),
                 "{what}"
             );
+        }
+    }
+
+    #[test]
+    fn path_stays_up_once_it_has_returned_from_an_outage() {
+        let addresses: [SocketAddr; 2] = [1, 2].map(|net| ([10, net, 0, 1], 7400).into());
+        let mut selector = PathSelector::new(&addresses, 20);
+        for round in 1..300 {
+            let working = if round < 100 { &addresses[1..] } else { &addresses[..] };
+            working.iter().for_each(|address| selector.on_response(*address));
+            selector.end_round(|_, _, _| {});
+            if round % 16 == 0 {
+                selector.end_full_size_round();
+                working.iter().for_each(|address| selector.on_full_size_response(*address));
+            }
+            assert!(round < 100 || selector.states()[0].1 == PathState::Up, "in round {round}");
         }
     }
 
