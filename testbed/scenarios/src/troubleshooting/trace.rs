@@ -64,7 +64,7 @@ fn with_rules(machines: &[&Netns], hook: &str, rules: &str, check: impl FnOnce()
 }
 
 fn faults(env: &TestEnv) -> Result {
-    let fixture = ClusterFixture::connected(env, ClusterSpec::default())?;
+    let fixture = ClusterFixture::connected(env, ClusterSpec::wan())?;
     let (cluster, server) = (&fixture.cluster, &fixture.cluster.server);
     cluster.wait_rebalanced()?;
     let (tracer, gateways) =
@@ -152,7 +152,7 @@ fn faults(env: &TestEnv) -> Result {
 fn site(env: &TestEnv) -> Result {
     let second =
         "[connections.branch.children.lab]\nlocal_ts = [\"10.20.0.0/24\"]\nremote_ts = [\"10.21.0.0/24\"]\n";
-    let cluster = Cluster::start(env, ClusterSpec::default(), &initiator::psk_config("none"))?;
+    let cluster = Cluster::start(env, ClusterSpec::wan(), &initiator::psk_config("none"))?;
     let branch = initiator::default_branch(&cluster.client, &cluster.path("branch"))?;
     cluster.wait_rebalanced()?;
     cluster.any()?.apply(&(initiator::psk_config("always") + second))?;
@@ -202,7 +202,7 @@ fn modes(env: &TestEnv) -> Result {
             (fixture, None)
         } else {
             let (fixture, remote) =
-                internet::start(env, ClusterSpec { steering, ..ClusterSpec::default() }, &toml)?;
+                internet::start(env, ClusterSpec { steering, ..ClusterSpec::wan() }, &toml)?;
             fixture.client.initiate(ALICE)?;
             (fixture, Some(remote))
         };
