@@ -337,7 +337,8 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
             self.length.on_majority(answered, now);
         }
         self.length.start_round(now, state.has_adaptive_timing(), self.parts.me, &self.voters.sets);
-        self.pacing.on_round(peers, &self.length.report().round_trips);
+        let due_at = self.rounds.back().map_or(now, |last| last.sent.after(self.parts.timing.probe_ms));
+        self.pacing.on_round(peers, &self.length.report().round_trips, now.since(due_at));
         self.update_monitor(now, peers, &state);
         self.fenced_by.retain(|voter| peers.contains(voter));
         self.parts.monitor.set_fenced(!self.fenced_by.is_empty());

@@ -2,6 +2,8 @@
 //!
 //! Each round that finds a queue on the link doubles the interval. Without a queue it soon returns to the usual ones, so that
 //! other traffic hides no fault. If the queue keeps returning with the probes, the link is too slow for them, and it returns slowly.
+//!
+//! A busy host lengthens round trips too. A rise that the lateness of this node's own rounds can explain changes nothing.
 
 use std::collections::BTreeMap;
 
@@ -24,9 +26,14 @@ const PROVEN_ROUNDS: u64 = 64;
 /// The shortest round trip rises by a millisecond in this many rounds, so that it follows a change of route.
 const RISE_ROUNDS: u64 = 128;
 
+/// The lateness of a round is remembered for one to two times this many.
+const LATENESS_ROUNDS: u64 = 16;
+
 #[derive(Clone, Debug, Default)]
 pub struct Pacing {
     round: u64,
+    /// The greatest lateness in the present period, and in the previous one.
+    late_ms: [u64; 2],
     links: BTreeMap<NodeId, Link>,
 }
 
@@ -41,15 +48,24 @@ struct Link {
 }
 
 impl Pacing {
-    /// Counts a round. `round_trips` has those of the `peers` that respond, in milliseconds.
-    pub fn on_round(&mut self, peers: &[NodeId], round_trips: &BTreeMap<NodeId, u64>) {
+    /// Counts a round that began `late_ms` after its time. `round_trips` has those of the `peers` that respond, in milliseconds.
+    pub fn on_round(&mut self, peers: &[NodeId], round_trips: &BTreeMap<NodeId, u64>, late_ms: u64) {
         self.round += 1;
+        if self.round.is_multiple_of(LATENESS_ROUNDS) {
+            self.late_ms = [0, self.late_ms[0]];
+        }
+        self.late_ms[0] = self.late_ms[0].max(late_ms);
+        // A round trip includes a wait for the processor at each end.
+        let doubtful_ms = QUEUEING_MS..QUEUEING_MS + 2 * self.late_ms[0].max(self.late_ms[1]);
         self.links.retain(|node, _| peers.contains(node));
         let rise_ms = u64::from(self.round.is_multiple_of(RISE_ROUNDS));
         for (&node, &round_trip_ms) in round_trips {
             let link = self.links.entry(node).or_insert(Link::new(round_trip_ms));
             link.empty_queue_ms = round_trip_ms.min(link.empty_queue_ms + rise_ms);
-            link.on_round(round_trip_ms >= link.empty_queue_ms + QUEUEING_MS);
+            let delay_ms = round_trip_ms - link.empty_queue_ms;
+            if !doubtful_ms.contains(&delay_ms) {
+                link.on_round(delay_ms >= QUEUEING_MS);
+            }
         }
     }
 
@@ -101,20 +117,22 @@ mod tests {
     fn only_a_queue_that_returns_with_the_probes_holds_them_back_for_long() {
         /// Takes the round and the present interval.
         type RoundTripMs = fn(u64, u64) -> u64;
-        // The percentage of the rounds in which frequent probes are held back.
-        let cases: [(&str, RoundTripMs, u64); 5] = [
-            ("near", |_, _| 1, 0),
-            ("distant", |round, _| 80 + round % 15, 0),
-            ("bursts of other traffic", |round, _| if round % 400 >= 380 { 60 } else { 1 }, 6),
-            ("too slow for them", |round, interval| if round > 1 && interval <= 4 { 60 } else { 1 }, 97),
-            ("a full link", |round, _| if round > 1 { 60 } else { 1 }, 99),
+        // The lateness of some rounds, and the percentage of the rounds in which frequent probes are held back.
+        let cases: [(&str, RoundTripMs, u64, u64); 7] = [
+            ("near", |_, _| 1, 0, 0),
+            ("distant", |round, _| 80 + round % 15, 0, 0),
+            ("bursts of other traffic", |round, _| if round % 400 >= 380 { 60 } else { 1 }, 0, 6),
+            ("too slow for them", |round, interval| if round > 1 && interval <= 4 { 60 } else { 1 }, 0, 97),
+            ("a full link", |round, _| if round > 1 { 60 } else { 1 }, 0, 99),
+            ("a busy host", |round, _| if round % 8 > 1 { 60 } else { 1 }, 40, 0),
+            ("both", |round, _| if round > 1 { 160 } else { 1 }, 40, 99),
         ];
         let peer = NodeId(2);
-        for (what, round_trip_ms, expected) in cases {
+        for (what, round_trip_ms, late_ms, expected) in cases {
             let mut pacing = Pacing::default();
             let is_held_back = |round: &u64| {
                 let round_trips = [(peer, round_trip_ms(*round, pacing.interval(peer)))];
-                pacing.on_round(&[peer], &round_trips.into());
+                pacing.on_round(&[peer], &round_trips.into(), if round % 10 == 1 { late_ms } else { 0 });
                 pacing.interval(peer) > LARGE_ROUNDS
             };
             let percent = (1..=2_000).filter(is_held_back).count() as u64 / 20;
