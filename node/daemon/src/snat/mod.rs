@@ -112,7 +112,8 @@ impl SourceNat {
         // A node whose own NAT has failed must still be able to drain.
         let has_blocks =
             task.with_tracker(move |tracker| tracker.begin_move(to, segments)).await.unwrap_or(false);
-        if has_blocks && !task.flush(to).await {
+        // The target waits 1 s for this node's log. Two attempts outlast a flush of the slowest disk that keeps its segments.
+        if has_blocks && !task.flush(to).await && !task.flush(to).await {
             self.end_move().await;
             return Err("the target did not accept the translated connections".into());
         }
