@@ -55,6 +55,8 @@ fn firewalls(env: &TestEnv, steering: &'static str) -> Result {
         fixture.cluster.restart_and_rebalance(owner)?;
     }
     if steering != "shared-mac" {
+        let forwarded = || fixture.cluster.total("pontoon_kernel_forwarded_packets_total", "outside");
+        wait_until!(TIMEOUT, forwarded()? > 0, "no kernel has forwarded ESP")?;
         // The control: through the relay, the same firewall drops the replies.
         install(&fixture.cluster, DROP_INVALID)?;
         steer_past_owner(&fixture, steering)?;
@@ -83,7 +85,7 @@ fn steer_past_owner(fixture: &ClusterFixture, steering: &str) -> Result<Edge> {
         set_next_hops(fixture, &others)?;
     }
     if steering != "shared-mac" {
-        fixture.cluster.wait_forwarding("inside")?;
+        ["outside", "inside"].iter().try_for_each(|side| fixture.cluster.wait_forwarding(side))?;
     }
     Ok(owner)
 }

@@ -1,10 +1,6 @@
 //! Selects the devices on which the kernel forwards.
 //!
-//! | mode | outside | inside |
-//! |---|---|---|
-//! | `announce` | yes | yes |
-//! | `external` | no | yes, so that the owner's connection tracking sees both directions of a flow |
-//! | `shared-mac` | no: the owner receives every frame | no |
+//! These are the devices in the modes `announce` and `external`. Whether the nodes share a link there is left to the probes.
 
 use std::net::IpAddr;
 use std::ops::{Index, IndexMut};
@@ -85,8 +81,8 @@ impl PortWatch {
     /// Returns the ports. A side has none while its device is missing or down.
     pub fn get(&self) -> PerSide<Option<Port>> {
         let devices = self.devices.borrow();
-        let port = |side: &Side, modes: &[Mode]| {
-            let mode = Some(side.mode).filter(|mode| modes.contains(mode))?;
+        let port = |side: &Side| {
+            let mode = Some(side.mode).filter(|mode| !is_direct(*mode))?;
             let link = &devices.iter().find(|device| device.link.name == side.device)?.link;
             let addresses = side.addresses.iter().map(|address| address.ip).collect();
             Some(Port {
@@ -98,16 +94,12 @@ impl PortWatch {
                 addresses,
             })
         };
-        PerSide([
-            port(&self.config.outside, &[Mode::Announce]),
-            port(&self.config.inside, &[Mode::Announce, Mode::External]),
-        ])
+        PerSide([&self.config.outside, &self.config.inside].map(port))
     }
 
     /// Returns whether each packet on `side` reaches its owner without the help of another node.
     pub fn is_direct(&self, side: Ingress) -> bool {
-        let mode = PerSide([self.config.outside.mode, self.config.inside.mode])[side];
-        matches!(mode, Mode::SharedMac | Mode::Own)
+        is_direct(PerSide([self.config.outside.mode, self.config.inside.mode])[side])
     }
 
     /// Waits for the reconciler's next pass.
@@ -116,4 +108,8 @@ impl PortWatch {
             std::future::pending().await
         }
     }
+}
+
+fn is_direct(mode: Mode) -> bool {
+    matches!(mode, Mode::SharedMac | Mode::Own)
 }
