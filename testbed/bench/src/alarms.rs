@@ -1,11 +1,11 @@
-//! False alarms: how often a healthy cluster moves segments or elects a leader without a failure, with the default
-//! timing. In the last case, TCP streams through the tunnel also fill the queues of the nodes' switch ports, which are
+//! False alarms: how often a healthy cluster moves segments or elects a leader without a failure.
+//! In the last case, TCP streams through the tunnel also fill the queues of the nodes' switch ports, which are
 //! limited to `LINK_RATE`: first a download, then an upload.
 
 use std::time::{Duration, Instant};
 
 use testbed_net::client::Tunnel;
-use testbed_net::world::cluster::{Cluster, ClusterSpec};
+use testbed_net::world::cluster::Cluster;
 use testbed_net::world::fabric::Net;
 use testbed_net::world::probe::EchoProbe;
 use testbed_net::world::{SERVER, TestEnv};
@@ -23,11 +23,20 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 const LINK_RATE: &str = "100mbit";
 const LINK_QUEUE: Duration = Duration::from_millis(20);
 
-/// The title of each case, and whether it saturates the processors and the links.
-const CASES: [(&str, (&str, bool, bool)); 3] = [
-    ("busy", ("all busy", true, false)),
-    ("idle", ("otherwise idle", false, false)),
-    ("links-full", ("all busy, links full", true, true)),
+/// The traffic beside the probe.
+#[derive(Clone, Copy)]
+enum Load {
+    None,
+    Download,
+    FullLinks,
+}
+
+/// The title of each case, whether it saturates the processors, and its traffic.
+const CASES: [(&str, (&str, bool, Load)); 4] = [
+    ("busy", ("all busy", true, Load::None)),
+    ("idle", ("otherwise idle", false, Load::None)),
+    ("download", ("a download at full speed", false, Load::Download)),
+    ("links-full", ("all busy, links full", true, Load::FullLinks)),
 ];
 
 pub fn cases() -> Vec<&'static str> {
@@ -37,7 +46,7 @@ pub fn cases() -> Vec<&'static str> {
 pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let seconds = options.seconds(15, 600);
     let time = Duration::from_secs(seconds.into());
-    let cluster = Cluster::start(env, ClusterSpec::default(), &gateway().toml())?;
+    let cluster = Cluster::start(env, options.cluster(), &gateway().toml())?;
     let tunnel = Tunnel::open(&cluster.client)?;
     cluster.wait_rebalanced()?;
     let mut table = Table::new(
@@ -53,17 +62,20 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
         ],
     );
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    for (_, (name, is_busy, fills_links)) in options.select(&CASES) {
+    for (_, (name, is_busy, load)) in options.select(&CASES) {
         let threads = if is_busy { threads } else { 0 };
         let spin = |_| Repeater::start(&cluster.client, std::hint::spin_loop);
         let busy: Vec<Repeater> = (0..threads).map(spin).collect::<Result<_>>()?;
         let before = Alarms::count(&cluster)?;
         let probe = EchoProbe::start(&cluster.client, tunnel.inner, PROBE_INTERVAL)?;
         let started = Instant::now();
-        if fills_links {
-            fill_links(&cluster, seconds)?;
-        } else {
-            std::thread::sleep(time);
+        match load {
+            Load::None => std::thread::sleep(time),
+            Load::Download => {
+                let iperf = Iperf { seconds, download: true, ..Iperf::default() };
+                iperf.run(&cluster.client, &cluster.server, SERVER.into(), cluster.dir())?;
+            }
+            Load::FullLinks => fill_links(&cluster, seconds)?,
         }
         let outage = probe.longest_silence(started);
         let after = Alarms::count(&cluster)?;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use testbed_net::client::Tunnel;
 use testbed_net::world::TestEnv;
-use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
+use testbed_net::world::cluster::{Cluster, Edge};
 use testbed_net::world::fault::Fault;
 use testbed_net::world::probe::EchoProbe;
 use testbed_support::outcome::{Context, Result};
@@ -110,7 +110,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
 fn measure(env: &TestEnv, options: &Options, runs: u32) -> Result<Samples> {
     let mut samples = Samples::new(&["program", "fault", "figure"]);
     baseline::alternate(options, runs.div_ceil(RUNS_PER_CLUSTER), |program| {
-        let mut cluster = Cluster::start(env, ClusterSpec::default(), &gateway().toml())?;
+        let mut cluster = Cluster::start(env, options.cluster(), &gateway().toml())?;
         for (_, (name, owner, fault)) in options.select(&KINDS) {
             let done = samples.values(&[program, name, GAP]).len() as u32;
             for number in done + 1..=runs.min(done + RUNS_PER_CLUSTER) {

@@ -33,7 +33,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Table> {
     let (mut samples, mut names) = (Samples::new(&["program", "figure"]), Vec::new());
     baseline::alternate(options, options.rounds(1, 3), |program| {
         names.clear();
-        for (name, value) in measure(env, time)? {
+        for (name, value) in measure(env, options.cluster(), time)? {
             samples.add(&[program, name.as_str()], value);
             names.push(name);
         }
@@ -49,8 +49,8 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Table> {
     Ok(table)
 }
 
-fn measure(env: &TestEnv, time: Duration) -> Result<Vec<(String, f64)>> {
-    let cluster = Cluster::start(env, ClusterSpec::default(), &gateway().toml())?;
+fn measure(env: &TestEnv, spec: ClusterSpec, time: Duration) -> Result<Vec<(String, f64)>> {
+    let cluster = Cluster::start(env, spec, &gateway().toml())?;
     let _tunnel = Tunnel::open(&cluster.client)?;
     cluster.wait_rebalanced()?;
     let pids = cluster.edges().map(|edge| cluster.node(edge).pid().context("a node is not running"));

@@ -146,14 +146,14 @@ pub const ALL: &[Benchmark] = &[
     Benchmark {
         name: "memory",
         what: "resident memory by number of tunnels, and the cost of an idle cluster",
-        flags: &["--rounds", "--seconds", "--tunnels", "--baseline"],
+        flags: &["--rounds", "--seconds", "--tunnels", "--baseline", "--timing"],
         cases: memory::cases,
         run: memory::run,
     },
     Benchmark {
         name: "handover",
         what: "the outage when a tunnel's owner fails, and its phases",
-        flags: &["--rounds", "--baseline"],
+        flags: &["--rounds", "--baseline", "--timing"],
         cases: handover::cases,
         run: handover::run,
     },
@@ -202,14 +202,14 @@ pub const ALL: &[Benchmark] = &[
     Benchmark {
         name: "alarms",
         what: "false alarms with saturated CPUs and links",
-        flags: &["--seconds"],
+        flags: &["--seconds", "--timing"],
         cases: alarms::cases,
         run: alarms::run,
     },
     Benchmark {
         name: "rented",
         what: "loss and outages on distant, pausing and throttled machines",
-        flags: &["--seconds"],
+        flags: &["--seconds", "--timing"],
         cases: rented::cases,
         run: rented::run,
     },

@@ -3,8 +3,11 @@
 use std::path::PathBuf;
 
 use clap::{Args, value_parser};
+use testbed_net::world::cluster::ClusterSpec;
 use testbed_support::outcome::{Context, Result};
 use testbed_support::root;
+
+const PROFILES: [&str; 4] = ["lan", "fast", "wan", "ci"];
 
 /// The size of a run, the program to measure, and the destination of the results.
 #[derive(Args, Clone, Debug, Default)]
@@ -27,6 +30,9 @@ pub struct Options {
     /// Packet workers of each gateway node; by default the node chooses
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     pub workers: Option<u32>,
+    /// Timing profile of the nodes [default: lan]
+    #[arg(long, value_name = "PROFILE", value_parser = PROFILES)]
+    pub timing: Option<String>,
     /// Size of the downloads, as a percentage of the paper's
     #[arg(long, value_parser = value_parser!(u32).range(1..=1_000))]
     pub percent: Option<u32>,
@@ -61,6 +67,13 @@ impl Options {
         self.seconds.unwrap_or(self.choose(quick, full))
     }
 
+    /// Returns the default cluster with the profile of `--timing`.
+    pub(super) fn cluster(&self) -> ClusterSpec {
+        let default = ClusterSpec::default();
+        let named = PROFILES.into_iter().find(|name| self.timing.as_deref() == Some(name));
+        ClusterSpec { profile: named.unwrap_or(default.profile), ..default }
+    }
+
     /// Returns the numbers of tunnels in ascending order.
     pub(super) fn tunnels(&self, quick: &[u32], full: &[u32]) -> Vec<usize> {
         let given = if self.tunnels.is_empty() { self.choose(quick, full) } else { &self.tunnels };
@@ -88,6 +101,7 @@ impl Options {
             ("--seconds", self.seconds.is_some()),
             ("--tunnels", !self.tunnels.is_empty()),
             ("--workers", self.workers.is_some()),
+            ("--timing", self.timing.is_some()),
             ("--baseline", self.baseline.is_some()),
             ("--percent", self.percent.is_some()),
             ("--publish", self.publish),

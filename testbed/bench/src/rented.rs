@@ -91,7 +91,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
         let has_control = matches!(condition, Condition::Pauses(_) | Condition::CpuPercent(_));
         for nodes in [3, 1].into_iter().filter(|nodes| *nodes > 1 || has_control) {
             let Observed { losses, silences, takeovers, elections } =
-                measure(env, nodes, condition, time).context(text)?;
+                measure(env, ClusterSpec { nodes, ..options.cluster() }, condition, time).context(text)?;
             let (label, colour) = if nodes == 1 { ("the same with one node", 3) } else { (text, 0) };
             let lost = losses.iter().sum::<f64>() / TUNNELS as f64;
             let silence = silences.iter().copied().fold(0.0, f64::max);
@@ -109,17 +109,19 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
             }
         }
     }
-    let subtitle =
-        format!("three nodes with the default timing; each box has the {TUNNELS} tunnels of one run");
+    let subtitle = format!(
+        "three nodes, profile {}; each box has the {TUNNELS} tunnels of one run",
+        options.cluster().profile
+    );
     options.write("rented.svg", &plot::boxes("Loss and silence on rented machines", &subtitle, &panels)?)?;
     Ok(vec![table])
 }
 
-fn measure(env: &TestEnv, nodes: usize, condition: Condition, time: Duration) -> Result<Observed> {
+fn measure(env: &TestEnv, shape: ClusterSpec, condition: Condition, time: Duration) -> Result<Observed> {
+    let nodes = shape.nodes;
     let has_delay = matches!(condition, Condition::RoundTrip(_) | Condition::DistantVoter(_));
     let members = matches!(condition, Condition::ThinLink(_)).then(|| nodes - 1);
-    let spec =
-        ClusterSpec { nodes, members, impairment_seed: has_delay.then_some(1), ..ClusterSpec::default() };
+    let spec = ClusterSpec { members, impairment_seed: has_delay.then_some(1), ..shape };
     let mut fixture = ClusterFixture::loaded(env, spec, &gateway(), &Settings::default())?;
     let tunnels = Tunnels::connect(&fixture.client, TUNNELS)?;
     let cluster = &mut fixture.cluster;
