@@ -154,6 +154,7 @@ pub struct Connection {
     pub sizing: Sizing,
     /// Idle time before a liveness check (DPD); 0 disables it.
     pub dpd_ms: u64,
+    pub dpd_idle: DpdIdle,
     /// Time without traffic after which we delete the IKE SA; 0 disables it.
     pub idle_ms: u64,
     /// Age at which we rekey the IKE SA; 0 disables it.
@@ -262,6 +263,14 @@ impl<C> Auth<C> {
     pub fn is_eap(&self) -> bool {
         matches!(self, Auth::Eap | Auth::Radius(_) | Auth::Tls(_))
     }
+}
+
+/// The silence before a liveness check of a peer to which the gateway has sent nothing. It never shortens `dpd_ms`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DpdIdle {
+    pub ms: u64,
+    /// It applies only to peers that have an inner address and are behind a NAT.
+    pub is_for_nat_clients: bool,
 }
 
 /// The policy for an existing IKE SA with the same peer identity and connection.

@@ -57,6 +57,10 @@ pub trait View {
         requested: Option<IpAddr>,
         v4: bool,
     ) -> Option<IpAddr>;
+    /// Returns true if the pool of this inner address has few free ones.
+    fn is_pool_nearly_full(&self, _address: IpAddr) -> bool {
+        false
+    }
     /// Returns the IKE SA that holds this inner address.
     fn holder(&self, address: IpAddr) -> Option<Arc<IkeRecord>>;
     /// Returns true if a connection other than the named one has learned a route to `address`. A default route does not count.

@@ -3,6 +3,9 @@
 //! The check is an empty INFORMATIONAL request. Like any request, `timeout` retransmits it and removes the IKE SA if no
 //! response arrives. The request and its response are one change each, so the pace depends on the `LogLoad`.
 //!
+//! A check is due after `dpd`. If we have sent the peer nothing, no traffic is being lost, and the check may wait for `dpd_idle`.
+//! A NAT keepalive then takes the place of each omitted one, and needs no commit.
+//!
 //! The first of these policies that applies delays a check that is due:
 //!
 //! | policy | applies when | the check waits |
@@ -19,6 +22,7 @@ use crate::record::IkeRecord;
 use crate::types::Millis;
 use crate::wire::{ExchangeType, Header, NotifyType, Payloads};
 
+use super::obsolete::limit::logins_max;
 use super::{Action, Context, Endpoint};
 
 /// The capacity of the log for liveness checks.
@@ -95,6 +99,12 @@ impl Endpoint {
         if delay.not_before > ctx.now {
             return None;
         }
+        let idle_until = idle_until(record, timers.last_activity, ctx);
+        if idle_until > ctx.now {
+            *delay = CheckDelay { not_before: idle_until.min(ctx.now.after(dpd_ms)), turn: Turn::NotDelayed };
+            self.keepalives.replace_check(record);
+            return None;
+        }
 
         let load = ctx.view.log_load();
         if load == LogLoad::Unbatched
@@ -148,6 +158,11 @@ impl Endpoint {
 }
 
 impl CheckDelay {
+    /// Ends the delay within `dpd_ms`, which may be shorter than the interval that it was computed from.
+    pub fn limit(&mut self, dpd_ms: u64, now: Millis) {
+        self.not_before = self.not_before.min(now.after(dpd_ms));
+    }
+
     /// Waits for half of `pause_ms` to all of it. The random part spreads the checks that are due together.
     fn postpone(&mut self, pause_ms: u64, ctx: &mut Context<'_>) {
         let jitter_ms = ctx.rng.u64() % pause_ms.div_ceil(2);
@@ -199,6 +214,28 @@ pub(super) fn is_check(header: &Header, payloads: &Payloads) -> bool {
     let kinds = [NotifyType::NAT_DETECTION_SOURCE_IP, NotifyType::NAT_DETECTION_DESTINATION_IP];
     let nat_detections = payloads.notifies().filter(|notify| kinds.contains(&notify.kind)).count();
     header.exchange == ExchangeType::INFORMATIONAL && nat_detections == payloads.len()
+}
+
+/// Returns until when the check of a peer that was last heard at `heard_at` can wait without harm.
+fn idle_until(record: &IkeRecord, heard_at: Millis, ctx: &Context<'_>) -> Millis {
+    let idle = ctx.gateway.connection(&record.connection).map(|it| it.dpd_idle).unwrap_or_default();
+    let is_nat_client = record.path.peer_behind_nat && !record.inner_addresses.is_empty();
+    let until = heard_at.after(idle.ms);
+    if until <= ctx.now || idle.is_for_nat_clients && !is_nat_client {
+        return heard_at;
+    }
+    let has_sent = record.children.iter().any(|child| ctx.view.last_outbound(child.spi_in) >= Some(heard_at));
+    // Without a Child SA, the check may carry a Delete (`recovery`).
+    let is_urgent = has_sent
+        || record.children.is_empty()
+        || record.inner_addresses.iter().any(|address| ctx.view.is_pool_nearly_full(*address))
+        || has_rival(record, ctx);
+    if is_urgent { heard_at } else { until }
+}
+
+/// Returns whether a further login may have to choose between this tunnel and another. It closes the longest silent one.
+fn has_rival(record: &IkeRecord, ctx: &Context<'_>) -> bool {
+    logins_max(record, ctx).is_some() && ctx.view.some_of_peer(record, None, 2).len() > 1
 }
 
 /// Returns the pause while the log is congested. One slow commit congests it only for a moment, so the pause starts

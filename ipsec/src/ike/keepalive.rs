@@ -1,11 +1,12 @@
 //! NAT keepalives (RFC 3948, 4): while the gateway is behind a NAT, they keep the mapping of each IKE SA open.
 //!
 //! Only such SAs are scheduled. A new owner does not know when the last keepalive was sent, so it sends one at once.
+//! A peer behind a NAT gets one for each liveness check that `dpd` omits.
 
 use std::collections::BTreeSet;
 
 use crate::limits::KEEPALIVE_INTERVAL_MS;
-use crate::record::{IkeRecord, Phase};
+use crate::record::{IkeRecord, Path, Phase};
 use crate::types::{Millis, Spi};
 
 use super::{Action, Context};
@@ -17,6 +18,7 @@ const TICK_MS: u64 = 1_000;
 pub(super) struct Keepalives {
     deadlines: BTreeSet<(Millis, Spi)>,
     scheduled: BTreeSet<Spi>,
+    instead_of_checks: Vec<Path>,
 }
 
 impl Keepalives {
@@ -27,8 +29,22 @@ impl Keepalives {
         }
     }
 
+    /// Queues a keepalive in place of a liveness check, if that would have held the peer's NAT mapping open.
+    pub fn replace_check(&mut self, record: &IkeRecord) {
+        if record.path.peer_behind_nat && record.path.encapsulates() {
+            self.instead_of_checks.push(record.path);
+        }
+    }
+
+    /// Returns the keepalives that `replace_check` has queued.
+    pub fn take_queued(&mut self) -> Option<Action> {
+        let paths = std::mem::take(&mut self.instead_of_checks);
+        (!paths.is_empty()).then_some(Action::Keepalive(paths))
+    }
+
     pub fn next(&self) -> Option<Millis> {
-        self.deadlines.first().map(|&(at, _)| at)
+        let queued = (!self.instead_of_checks.is_empty()).then_some(Millis(0));
+        queued.or_else(|| self.deadlines.first().map(|&(at, _)| at))
     }
 
     /// Returns the keepalives that are due, and forgets the SAs that no longer need them.

@@ -424,7 +424,8 @@ impl Endpoint {
         if let Some(action) = action.or_else(|| self.recover(ctx)).or_else(|| self.keepalives.poll(ctx)) {
             return Some(action);
         }
-        self.sas.due(ctx.now).into_iter().find_map(|spi| self.sa_timeout(spi, ctx))
+        let action = self.sas.due(ctx.now).into_iter().find_map(|spi| self.sa_timeout(spi, ctx));
+        action.or_else(|| self.keepalives.take_queued())
     }
 
     /// Returns when `timeout` must be called next.

@@ -138,6 +138,9 @@ impl Sa {
         let before = self.next;
         self.timers.set_intervals(record, ctx);
         self.timers.idle.configure(record, ctx);
+        if let Some(connection) = ctx.gateway.connection(&record.connection) {
+            self.timers.liveness.limit(connection.dpd_ms, ctx.now);
+        }
         self.schedule(record, ctx);
         self.next = self.next.min(before);
     }

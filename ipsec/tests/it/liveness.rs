@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use ipsec::client::Client;
 use ipsec::ike::{Cause, Event, LogLoad};
 use ipsec::limits::{LIVENESS_BATCHED_SPACING_MS, LIVENESS_BURST, LIVENESS_TICK_MS};
+use ipsec::policy::{DpdIdle, Unique};
 use ipsec::types::Millis;
 use ipsec::wire::Header;
 
@@ -63,6 +64,69 @@ fn new_interval_applies_to_established_sas() {
         lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
         assert_eq!(answer(&mut lab, &mut clients, DPD_MS).1, 1, "from {old_ms} ms");
     }
+}
+
+const RARELY: DpdIdle = DpdIdle { ms: 10 * DPD_MS, is_for_nat_clients: true };
+
+/// Returns the checks and the keepalives in `intervals` of `dpd`.
+fn checks_and_keepalives(lab: &mut Lab, clients: &mut [Client], intervals: u64) -> (u64, usize) {
+    let checks = (0..intervals).map(|_| answer(lab, clients, DPD_MS).1).sum();
+    (checks, std::mem::take(&mut lab.keepalives).len())
+}
+
+#[test]
+fn idle_peer_gets_keepalives_instead_of_most_checks() {
+    let for_all = DpdIdle { is_for_nat_clients: false, ..RARELY };
+    for (what, dpd_idle, has_nat, is_nearly_full, expected) in [
+        ("behind a NAT", RARELY, true, false, (2, 18)),
+        ("no NAT", RARELY, false, false, (20, 0)),
+        ("no NAT, configured", for_all, false, false, (2, 0)),
+        ("never", DpdIdle { ms: u64::MAX, ..for_all }, true, false, (0, 20)),
+        ("a nearly full pool", RARELY, true, true, (20, 0)),
+        ("only dpd", DpdIdle::default(), true, false, (20, 0)),
+    ] {
+        let mut lab = Lab::new();
+        lab.gateway.connections[0].dpd_idle = dpd_idle;
+        lab.cluster.is_pool_nearly_full = is_nearly_full;
+        let config = ipsec::client::Config { encapsulate: has_nat, ..client_config("alice") };
+        let mut clients = [lab.connect(config)];
+        assert_eq!(checks_and_keepalives(&mut lab, &mut clients, 20), expected, "{what}");
+    }
+}
+
+#[test]
+fn unanswered_packet_ends_the_idle_interval() {
+    let mut lab = Lab::new();
+    lab.gateway.connections[0].dpd_idle = RARELY;
+    let mut clients = [lab.connect(client_config("alice"))];
+    assert_eq!(checks_and_keepalives(&mut lab, &mut clients, 2), (0, 2));
+    let child = lab.only().children[0].spi_in;
+    lab.last_outbound.insert(child, Millis(lab.now));
+    assert_eq!(checks_and_keepalives(&mut lab, &mut clients, 1), (1, 0));
+    assert_eq!(checks_and_keepalives(&mut lab, &mut clients, 2), (0, 2));
+}
+
+#[test]
+fn tunnel_limit_closes_the_dead_tunnel_and_not_the_idle_one() {
+    let mut lab = Lab::new();
+    let connection = &mut lab.gateway.connections[0];
+    (connection.dpd_idle, connection.unique, connection.max_tunnels) = (RARELY, Unique::Never, 2);
+    let device = |number: u8| {
+        let mut config = client_config("alice");
+        config.local.set_ip([198, 51, 100, number].into());
+        config.local_nat_t.set_ip(config.local.ip());
+        config
+    };
+    let mut idle = [lab.connect(device(1))];
+    let idle_spi = lab.only().spi;
+    answer(&mut lab, &mut idle, 5 * DPD_MS);
+    drop(lab.connect(device(2)));
+    answer(&mut lab, &mut idle, DPD_MS + 5_000);
+    lab.connect(device(3));
+    answer(&mut lab, &mut idle, 1_000);
+    let established = lab.records.values().filter(|it| it.phase == ipsec::record::Phase::Established);
+    let established = Vec::from_iter(established.map(|it| it.spi));
+    assert!(established.len() == 2 && established.contains(&idle_spi), "{established:?}");
 }
 
 #[test]

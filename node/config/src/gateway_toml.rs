@@ -24,6 +24,7 @@ mod certificates;
 mod connections;
 mod default_routes;
 mod domains;
+mod dpd;
 mod enforceable;
 mod identities;
 mod ineffective;
@@ -207,6 +208,10 @@ impl<'a> Compiler<'a> {
 
     fn is_v5(&self) -> bool {
         self.dialect >= Dialect::V5
+    }
+
+    fn is_v6(&self) -> bool {
+        self.dialect >= Dialect::V6
     }
 
     /// Reports a reference to a table of `section` that is not among the `known` ones. `fix` is the hint

@@ -18,6 +18,9 @@ use super::pools::Leases;
 use super::sas::{SaCount, Sas};
 use super::users::Users;
 
+/// A pool is nearly full when at most one in this many addresses is free.
+const NEARLY_FULL_ONE_IN: u128 = 10;
+
 /// Counts the SAs of each connection in a changing set of segments.
 #[derive(Debug, Default)]
 pub struct SaCounter {
@@ -91,9 +94,7 @@ impl LeaseCounter {
             return;
         }
         for (address, held) in leases.changes_since(&self.seen) {
-            if let Some((_, &(last, index))) = self.ranges.range(..=address).next_back()
-                && address <= last
-            {
+            if let Some(index) = self.index_of(address) {
                 let leased = &mut self.pools[index].leased;
                 *leased = if held { *leased + 1 } else { *leased - 1 };
             }
@@ -110,8 +111,7 @@ impl LeaseCounter {
             changed.extend(leases.changes_since(&old_leases).map(|(address, _)| address));
         }
         for address in changed {
-            let range = self.ranges.range(..=address).next_back().filter(|(_, (last, _))| address <= *last);
-            let Some((_, &(_, index))) = range else { continue };
+            let Some(index) = self.index_of(address) else { continue };
             let counts = |users: &Users, leases: &Leases| {
                 let fixed = users.is_fixed(address);
                 (u64::from(fixed), u64::from(fixed && leases.holder(address).is_some()))
@@ -126,6 +126,15 @@ impl LeaseCounter {
     /// Returns the pools in file order, with one entry for each family that a pool has.
     pub fn pools(&self) -> &[PoolCount] {
         &self.pools
+    }
+
+    pub fn pool_of(&self, address: IpAddr) -> Option<&PoolCount> {
+        self.pools.get(self.index_of(address)?)
+    }
+
+    fn index_of(&self, address: IpAddr) -> Option<usize> {
+        let (_, &(last, index)) = self.ranges.range(..=address).next_back()?;
+        (address <= last).then_some(index)
     }
 
     fn count(gateway: &Gateway, leases: &Leases) -> LeaseCounter {
@@ -150,6 +159,16 @@ impl LeaseCounter {
 }
 
 impl PoolCount {
+    /// Returns the held addresses and all of them, apart from the fixed ones, which other clients cannot get.
+    pub fn shared(&self) -> (u128, u128) {
+        (u128::from(self.leased - self.fixed_leased), self.size - u128::from(self.fixed))
+    }
+
+    pub fn is_nearly_full(&self) -> bool {
+        let (held, size) = self.shared();
+        size > 0 && held >= size - size / NEARLY_FULL_ONE_IN
+    }
+
     pub fn family(&self) -> &'static str {
         if self.v4 { "ipv4" } else { "ipv6" }
     }

@@ -48,7 +48,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let spec = ClusterSpec::default();
     let mut cluster = build_with_workers(env, spec, options.workers)?;
     set_in_node_toml(&mut cluster, "history.max_sessions", RETAINED_SESSIONS)?;
-    let toml = Gateway { pools: vec!["10.96.0.0/23".to_owned()], ..gateway() }.toml();
+    let toml = Gateway { pools: vec!["10.96.0.0/23".to_owned()], dpd: "30s", ..gateway() }.toml();
     cluster.form(spec.nodes, &toml.replacen("\naddresses", &format!("\nsnat = '{INSIDE}'\naddresses"), 1))?;
     cluster.wait_no_moves()?;
 

@@ -4,7 +4,8 @@
 //!   connect ─> history ─> census ─> idle ─> load ─> kill, return and drain of a follower ─> census ─> `sas`
 //! ```
 //!
-//! That is the case `defaults`, which alone runs unless others are named. `history` is the same with DPD off, and
+//! That is the case `defaults`, which alone runs unless others are named. Its clients are behind a NAT and only answer. In
+//! `checking`, they also send liveness checks. `history` is `defaults` with DPD off, and
 //! `no-history` also turns the session history off. `dpd` and `peer-dpd` measure liveness checks instead (`liveness`), and `access` the
 //! cost of access rules.
 
@@ -13,7 +14,7 @@ use std::io::{BufRead, BufReader};
 use std::time::{Duration, Instant};
 
 use testbed_net::fixtures::peered::{build_with_workers, set_in_node_toml};
-use testbed_net::fixtures::single_node::Gateway;
+use testbed_net::fixtures::single_node::{Gateway, UNSET};
 use testbed_net::population::{CONCURRENCY, Clients, Population, WATCH_INTERVAL, WATCHED};
 use testbed_net::world::cluster::{Cluster, ClusterSpec, Edge};
 use testbed_net::world::{TestEnv, eventually};
@@ -45,7 +46,11 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(7_200);
 /// The tunnels are watched after the set-ups until the history is complete, and for at least 1 ms each, up to this time.
 const AFTER_SETUPS: Duration = Duration::from_secs(60);
 
+/// The default of `dpd_idle`.
+const DPD_IDLE_S: u32 = 300;
+
 const DEFAULTS: &str = "defaults";
+const CHECKING: &str = "checking";
 const HISTORY: &str = "history";
 const NO_HISTORY: &str = "no-history";
 const DPD: &str = "dpd";
@@ -85,7 +90,7 @@ const RETRIED: &str = "tunnels that needed a retry afterwards";
 pub const LOST: &str = "tunnels lost afterwards";
 
 pub fn cases() -> Vec<&'static str> {
-    vec![DEFAULTS, HISTORY, NO_HISTORY, DPD, PEER_DPD, ACCESS]
+    vec![DEFAULTS, CHECKING, HISTORY, NO_HISTORY, DPD, PEER_DPD, ACCESS]
 }
 
 /// Returns the numbers of tunnels in ascending order.
@@ -115,28 +120,46 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
                     env.note(format_args!("{name}, {figure}: {}", short(value)));
                     samples.add(&[program, case, &count.to_string(), figure], value);
                 };
-                let (dpd, dpd_s) = dpd_of(options, case);
-                let cluster = start_cluster(env, options, dpd, case != NO_HISTORY)?;
+                let checks = Checks::of(options, case);
+                let cluster = start_cluster(env, options, checks.dpd, case != NO_HISTORY)?;
                 match case {
                     DPD | PEER_DPD => {
                         liveness::measure(env, options, &cluster, count, case == PEER_DPD, &mut record)
                             .context(&name)
                     }
-                    _ => measure(env, options, cluster, count, dpd_s, &mut record).context(&name),
+                    _ => measure(env, options, cluster, count, checks, &mut record).context(&name),
                 }
             })?;
         }
     }
     options.write("scale.csv", &samples.csv())?;
     if let Some(case) = cases.iter().find(|case| ![DPD, PEER_DPD].contains(case)) {
-        options.write("scale.svg", &draw(&samples, &counts, case, dpd_of(options, case).0)?)?;
+        options.write("scale.svg", &draw(&samples, &counts, case, Checks::of(options, case).dpd)?)?;
     }
     Ok(cases.iter().map(|case| table(options, &samples, &counts, case)).chain(tables).collect())
 }
 
-/// Returns the value of `dpd` in a case, as text and in seconds.
-fn dpd_of(options: &Options, case: &str) -> (&'static str, u32) {
-    if [DEFAULTS, DPD, PEER_DPD].contains(&case) { liveness::interval(options) } else { ("0s", 0) }
+/// The liveness checks of a case.
+#[derive(Clone, Copy)]
+struct Checks {
+    dpd: &'static str,
+    /// The silence before the first check after traffic, and between the later ones.
+    first_s: u32,
+    period_s: u32,
+    are_by_clients: bool,
+}
+
+impl Checks {
+    fn of(options: &Options, case: &str) -> Checks {
+        let (dpd, interval_s) = liveness::interval(options);
+        let set = Checks { dpd, first_s: interval_s, period_s: interval_s, are_by_clients: case == CHECKING };
+        match case {
+            DEFAULTS => options.choose(set, Checks { dpd: UNSET, period_s: DPD_IDLE_S, ..set }),
+            CHECKING => options.choose(set, Checks { dpd: UNSET, ..set }),
+            DPD | PEER_DPD => set,
+            _ => Checks { dpd: "0s", first_s: 0, period_s: 0, are_by_clients: false },
+        }
+    }
 }
 
 /// Starts three nodes with this DPD interval and a pool for any number of tunnels.
@@ -187,13 +210,19 @@ fn measure(
     options: &Options,
     mut cluster: Cluster,
     count: usize,
-    dpd_s: u32,
+    checks: Checks,
     record: &mut dyn FnMut(&str, f64),
 ) -> Result {
     let (seconds, empty_kib) = (options.seconds(1, 5), resident_kib(&cluster)?);
     let (pids, population) = (nodes::pids(&cluster)?, Population::start(&cluster.client)?);
     let entries = || nodes::total(&cluster, "pontoon_raft_commit_seconds_count");
     let entries_before = entries()?;
+    if checks.are_by_clients {
+        population.run(move |clients| {
+            clients.check_every(Duration::from_secs(checks.period_s.into()).mul_f64(0.98));
+            Ok(())
+        })?;
+    }
     let usage = measure_all(&pids, || connect(env, &population, count).map(|()| 0))?;
     let connected = Instant::now();
     record(SETUPS, count as f64 / usage.wall_s);
@@ -209,10 +238,10 @@ fn measure(
     record(SETUP_SILENCE, population.run(Clients::longest_silence)?.as_secs_f64() * 1e3);
     record(LOST_BEFORE, population.run(|clients| clients.census(PATIENCE))?.lost as f64);
 
-    // Traffic postpones a tunnel's liveness check by one interval.
-    let until_checks = Duration::from_secs(dpd_s.into());
+    // After traffic, all tunnels get their first check together. Their regular ones begin after that.
+    let until_checks = Duration::from_secs(checks.first_s.into()) * 2;
     std::thread::sleep(PAUSE.max(until_checks));
-    record(IDLE, cpu_percent(&cluster, seconds.max(dpd_s))?);
+    record(IDLE, cpu_percent(&cluster, seconds.max(checks.period_s))?);
     let kib = resident_kib(&cluster)?;
     record(MEMORY, kib / 1_024.0);
     record(TUNNEL_MEMORY, (kib - empty_kib) * 1.024 / count as f64);
@@ -348,7 +377,7 @@ fn table(options: &Options, samples: &Samples, counts: &[usize], case: &str) -> 
                 format!("three nodes, idle tunnels that {checker}, dpd = {}", liveness::interval(options).0);
             (Table::new(title, &columns), liveness::FIGURES.to_vec())
         }
-        _ => layout(case, dpd_of(options, case).0, &columns),
+        _ => layout(case, Checks::of(options, case).dpd, &columns),
     };
     for figure in figures {
         let mut row = vec![figure.into()];

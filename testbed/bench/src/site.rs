@@ -2,7 +2,7 @@
 
 use testbed_net::charon::{Charon, Connection, Settings};
 use testbed_net::client::{ClientCredentials, ClientPool, ESP, IKE};
-use testbed_net::fixtures::single_node::Gateway;
+use testbed_net::fixtures::single_node::{Gateway, UNSET};
 use testbed_net::world::cluster::Cluster;
 use testbed_net::world::pontoon::Pontoon;
 use testbed_net::world::{TestEnv, World};
@@ -13,12 +13,9 @@ use crate::measure::measure_all;
 use crate::nodes;
 use crate::table::{Cell, quantile, sorted};
 
-/// The default of `dpd` in `gateway.toml`.
-pub const DEFAULT_DPD: &str = "30s";
-
 /// Returns the gateway configuration of all benchmarks, which has the product's defaults.
 pub fn gateway() -> Gateway {
-    Gateway { dpd: DEFAULT_DPD, ..Gateway::with_suites("modern", "modern") }
+    Gateway { dpd: UNSET, ..Gateway::with_suites("modern", "modern") }
 }
 
 /// A lone pontoon or strongSwan. Fields drop in order: the daemon before its namespaces.

@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant};
 
+use testbed_net::fixtures::single_node::UNSET;
 use testbed_net::population::Population;
 use testbed_net::world::TestEnv;
 use testbed_net::world::cluster::Cluster;
@@ -13,7 +14,6 @@ use testbed_support::outcome::Result;
 
 use super::options::{Options, names_of};
 use super::scale::{self, PATIENCE};
-use super::site::DEFAULT_DPD;
 use super::table::{Cell, Table, quantile, short, sorted};
 use super::{baseline, nodes};
 
@@ -49,14 +49,12 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
 }
 
 fn measure(env: &TestEnv, options: &Options, program: &str, count: usize) -> Result<Table> {
-    let mut cluster = scale::start_cluster(env, options, DEFAULT_DPD, true)?;
+    let mut cluster = scale::start_cluster(env, options, UNSET, true)?;
     let population = Population::start(&cluster.client)?;
     let started = Instant::now();
     scale::connect(env, &population, count)?;
-    let mut table =
-        Table::new(format!("three nodes, {count} tunnels, dpd = {DEFAULT_DPD}"), &["figure", program]).note(
-            "recovery: from the restart to a tunnel's first reply; echoes go round at 10,000 per second",
-        );
+    let mut table = Table::new(format!("three nodes, {count} tunnels"), &["figure", program])
+        .note("recovery: from the restart to a tunnel's first reply; echoes go round at 10,000 per second");
     table.row(vec![scale::SETUPS.into(), Cell::Number(count as f64 / started.elapsed().as_secs_f64())]);
     for (_, phase) in options.select(&PHASES) {
         let figures = match phase {

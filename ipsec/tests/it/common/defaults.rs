@@ -50,6 +50,7 @@ pub fn policy() -> Gateway {
             max_tunnels: 0,
             encap: false,
             dpd_ms: 30_000,
+            dpd_idle: Default::default(),
             idle_ms: 0,
             rekey_ms: 0,
             childless: ipsec::policy::Childless::Allow,

@@ -19,6 +19,7 @@ pub struct Cluster {
     pub nodes: Vec<NodeAddress>,
     pub behind_nat: bool,
     pub is_unfit: bool,
+    pub is_pool_nearly_full: bool,
     pub is_before_version_3: bool,
     pub is_before_version_5: bool,
     pub configured_at: Option<Millis>,
@@ -152,6 +153,9 @@ impl View for LabView<'_> {
     }
     fn configured_at(&self) -> Option<Millis> {
         self.cluster.configured_at
+    }
+    fn is_pool_nearly_full(&self, _: IpAddr) -> bool {
+        self.cluster.is_pool_nearly_full
     }
     fn is_unfit(&self) -> bool {
         self.cluster.is_unfit

@@ -24,7 +24,6 @@ use crate::suites;
 /// The highest `max_tunnels`. Each login reads all IKE SAs of its identity.
 const MAX_TUNNELS_MAX: usize = 10_000;
 
-const DPD_MS: u64 = 30_000;
 const IKE_REKEY_MS: u64 = 4 * 3_600_000;
 const CHILD_REKEY_MS: u64 = 3_600_000;
 const CHILD_REKEY_OCTETS: u64 = 500 << 30;
@@ -34,7 +33,6 @@ const REKEY_OCTETS_MIN: u64 = 1 << 20;
 const STARTS: [(&str, Start); 3] = [("none", Start::None), ("trap", Start::Trap), ("always", Start::Always)];
 const CHILDLESS: [(&str, Childless); 3] =
     [("allow", Childless::Allow), ("force", Childless::Force), ("never", Childless::Never)];
-const DPD_MS_MIN: u64 = 1_000;
 const IDLE_MS_MIN: u64 = 1_000;
 
 /// The gateway's identity and authentication method.
@@ -82,17 +80,7 @@ impl<'a> Compiler<'a> {
         let unique = table.word("unique", &words, &[]).map_or(Unique::Replace, |word| word.value);
         let max_tunnels = if self.is_v5() { table.integer("max_tunnels", 0..=MAX_TUNNELS_MAX) } else { None };
         let encap = self.is_v5() && table.flag("encap").is_some_and(|flag| flag.value);
-        let dpd = table.duration_ms("dpd");
-        self.at_least(&dpd, DPD_MS_MIN, "dpd", "1s");
-        if let Some(zero) = dpd.as_ref().filter(|dpd| dpd.value == 0) {
-            let (setting, fix) = match self.notes.format {
-                Format::Toml => ("disables dpd", "dpd = \"30s\""),
-                Format::Swanctl => ("has dpd_delay = 0", "dpd_delay = 30s"),
-                Format::IpsecConf(_) => ("has dpddelay=0", "dpddelay=30s"),
-            };
-            let text = format!("connection {name:?} {setting}: a dead peer is detected only at rekey");
-            self.notes.advice(&zero.span, text).help(format!("write  {fix}"));
-        }
+        let (dpd_ms, dpd_idle) = self.dpd(&mut table, &name, remote.as_ref().map(|(.., auth)| auth));
         let idle = if self.is_v3() { table.duration_ms("idle") } else { None };
         self.at_least(&idle, IDLE_MS_MIN, "idle", "1s");
         let rekey = table.duration_ms("rekey");
@@ -164,7 +152,8 @@ impl<'a> Compiler<'a> {
             max_tunnels: max_tunnels.unwrap_or(0),
             encap,
             sizing,
-            dpd_ms: dpd.map_or(DPD_MS, |dpd| dpd.value),
+            dpd_ms,
+            dpd_idle,
             idle_ms: idle.map_or(0, |idle| idle.value),
             rekey_ms: rekey.map_or(IKE_REKEY_MS, |rekey| rekey.value),
             reauth_ms: reauth.map_or(0, |reauth| reauth.value),

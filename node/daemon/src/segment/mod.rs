@@ -432,6 +432,7 @@ fn engine<T>(
         quotas: Some(&context.quotas),
         monitor: Some(&context.monitor),
         clock: Some(&context.cluster_clock),
+        usage: Some(context.observe.metrics().usage()),
     };
     let now = SystemClock.now();
     let utc = context.cluster_clock.utc();

@@ -11,6 +11,7 @@ use ipsec::record::{IkeRecord, Tombstone};
 use ipsec::throttle::Throttle;
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
 use node_datapath::DatapathHandle;
+use node_observe::usage::UsageMeter;
 use parking_lot::{Mutex, MutexGuard};
 use raft::state::State;
 use tokio::sync::Notify;
@@ -95,6 +96,7 @@ pub struct SegmentView<'a> {
     pub quotas: Option<&'a Quotas>,
     pub monitor: Option<&'a PeerMonitor>,
     pub clock: Option<&'a ClusterClock>,
+    pub usage: Option<&'a UsageMeter>,
     /// Only with `steering = "own"`.
     pub own: Option<&'a NodeContext>,
 }
@@ -178,6 +180,10 @@ impl View for SegmentView<'_> {
         let users = self.state.users();
         let busy = |address: IpAddr| users.is_fixed(address) || self.reservations.contains(address);
         self.state.leases().free_address(pool.leasable(v4), peer, requested, self.segment, &busy)
+    }
+
+    fn is_pool_nearly_full(&self, address: IpAddr) -> bool {
+        self.usage.is_some_and(|usage| usage.is_pool_nearly_full(address))
     }
 
     fn holder(&self, address: IpAddr) -> Option<Arc<IkeRecord>> {

@@ -173,6 +173,7 @@ impl EngineEnv {
             worker,
             monitor: None,
             clock: None,
+            usage: None,
             own: None,
             is_congested: false,
             throttle: None,

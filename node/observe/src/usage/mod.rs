@@ -9,6 +9,7 @@ mod export;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipsec::esp::GroupCounters;
@@ -88,6 +89,11 @@ impl UsageMeter {
 
     pub fn pools(&self) -> Vec<PoolCount> {
         self.levels.lock().leases.pools().to_vec()
+    }
+
+    /// Returns whether `address` is in a pool that was nearly full at the last `follow`.
+    pub fn is_pool_nearly_full(&self, address: IpAddr) -> bool {
+        self.levels.lock().leases.pool_of(address).is_some_and(PoolCount::is_nearly_full)
     }
 }
 

@@ -41,6 +41,8 @@ pub struct Settings {
     pub make_before_break: bool,
     /// Allows the gateway's address in a remote selector, by marking IKE and ESP so that they bypass the tunnel.
     pub tunnels_gateway: bool,
+    /// Sends NAT keepalives while it is behind a NAT.
+    pub sends_keepalives: bool,
     /// Runs the strongSwan version from `newer`.
     pub newer: bool,
     pub signatures: Signatures,
@@ -72,6 +74,7 @@ impl Default for Settings {
             shares_ike_sas: true,
             make_before_break: false,
             tunnels_gateway: false,
+            sends_keepalives: true,
             newer: false,
             signatures: Signatures::Digital,
         }
@@ -95,6 +98,7 @@ impl Settings {
   fragment_size = {fragment_size}
   signature_authentication = {digital}
   rsa_pss = {pss}
+  keep_alive = {keep_alive}
   port = 500
   port_nat_t = 4500
   install_virtual_ip_on = lo
@@ -127,6 +131,7 @@ impl Settings {
             plugins = self.plugins,
             kernel = "kernel-libipsec kernel-netlink socket-default",
             bypass = if self.tunnels_gateway { BYPASS } else { "" },
+            keep_alive = if self.sends_keepalives { "20s" } else { "0s" },
             timeout = self.retransmit_timeout,
             tries = self.retransmit_tries,
             follows_redirects = self.follows_redirects,

@@ -291,6 +291,7 @@ impl Gateway {
             quotas: Some(quotas),
             monitor: None,
             clock: None,
+            usage: None,
             own: None,
         };
         let now = self.now;

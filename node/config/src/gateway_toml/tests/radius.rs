@@ -1,6 +1,6 @@
 //! Tests for RADIUS authentication settings and their diagnostics.
 
-use ipsec::policy::Auth;
+use ipsec::policy::{Auth, DpdIdle};
 
 use super::super::*;
 use super::certificates::{assert_edits_report, diagnose, with_all_files as staff};
@@ -21,6 +21,30 @@ pool   = "staff"
 [connections.staff.children.net]
 local_ts = ["10.10.0.0/24"]
 "#;
+
+#[test]
+fn idle_peers_are_checked_rarely_only_without_dpd_and_accounting() {
+    let (off, set) = (DpdIdle::default(), |ms| DpdIdle { ms, is_for_nat_clients: false });
+    let default = DpdIdle { ms: 300_000, is_for_nat_clients: true };
+    for (dialect, has_accounting, keys, expected, message) in [
+        (Dialect::V6, false, "", Some(default), None),
+        (Dialect::V5, false, "", Some(off), None),
+        (Dialect::V6, true, "", Some(off), None),
+        (Dialect::V6, false, "dpd = '30s'", Some(off), None),
+        (Dialect::V6, false, "dpd = '10s'\ndpd_idle = '20s'", Some(set(20_000)), None),
+        (Dialect::V6, false, "dpd_idle = '0s'", Some(set(u64::MAX)), None),
+        (Dialect::V6, true, "dpd_idle = '1m'", Some(off), Some("has no effect")),
+        (Dialect::V6, false, "dpd_idle = '20s'", None, Some("is shorter than dpd")),
+        (Dialect::V5, false, "dpd_idle = '1m'", None, Some("dpd_idle")),
+    ] {
+        let toml = STAFF.replace("accounting = true", &format!("accounting = {has_accounting}"));
+        let source = staff(&toml.replace("pool   =", &format!("{keys}\npool ="))).with_dialect(dialect);
+        let what = format!("{dialect:?} {has_accounting} {keys}");
+        assert_eq!(compile(&source, 1).ok().map(|it| it.connections[0].dpd_idle), expected, "{what}");
+        let messages = diagnose(&source).concat();
+        assert!(message.map_or(messages.is_empty(), |it| messages.contains(it)), "{what}: {messages}");
+    }
+}
 
 #[test]
 fn radius_section_compiles() {
