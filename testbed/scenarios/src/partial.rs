@@ -17,6 +17,8 @@ scenarios! {
     "partial::leader_disk" => leader_disk,
     /// a drain gives nothing to a node whose disk has just stalled, and does not count it as spare
     "partial::drain_beside_stall" => drain_beside_stall,
+    /// the leader leaves beside a slow disk, or else keeps its vote
+    "partial::leave_beside_slow_disk" => leave_beside_slow_disk,
     /// the holder can no longer be dialled over TCP
     "partial::tcp" => |env| taken_out(env, Resource::TcpPort, Inbound, Role::Holder, "TCP port 7400 is blocked from"),
     /// the leader's large frames are lost
@@ -117,6 +119,19 @@ fn drain_beside_stall(env: &TestEnv) -> Result {
         stall.end()?;
     }
     Ok(())
+}
+
+fn leave_beside_slow_disk(env: &TestEnv) -> Result {
+    let fixture = ClusterFixture::connected(env, ClusterSpec::default())?;
+    let cluster = &fixture.cluster;
+    let (leader, slow) = (cluster.leader()?, cluster.follower()?);
+    cluster.wait_rebalanced()?;
+    let fault = cluster.inject_disk_fault(slow, DiskFault::Slow(Duration::from_millis(1_500)))?;
+    let result = cluster.node(leader).cli_ok(&["leave"]);
+    fault.end()?;
+    env.note(format_args!("{result:?}"));
+    let voters = || Ok(cluster.node(slow).json(&["status"])?["quorum"]["voters"].clone());
+    wait_eq(TIMEOUT, "voters", json!(if result.is_ok() { 2 } else { 3 }), voters)
 }
 
 fn one_link(env: &TestEnv) -> Result {

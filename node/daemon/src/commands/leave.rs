@@ -164,7 +164,10 @@ impl LeaveContext {
             loop {
                 tokio::time::sleep(cluster.timing().election_max).await;
                 let (overview, quorum) = self.quorum_without(node).await;
-                if let Err(refusal) = check_safe_to_leave(&self.name, &overview, &quorum, accept_risk) {
+                // Once the log has the voters without this node, the change only awaits its commit.
+                if cluster.status().voters.contains(&node)
+                    && let Err(refusal) = check_safe_to_leave(&self.name, &overview, &quorum, accept_risk)
+                {
                     return refusal;
                 }
             }
@@ -174,9 +177,7 @@ impl LeaveContext {
             () = demoted => return Ok(()),
             refusal = refused => refusal,
         };
-        if cluster.status().voters.contains(&node) {
-            propose_idempotent(cluster, Command::SetSuffrage { node, suffrage: Suffrage::Voter }).await?;
-        }
+        propose_idempotent(cluster, Command::SetSuffrage { node, suffrage: Suffrage::Voter }).await?;
         Err(self.with_undrain_hint(refusal))
     }
 
