@@ -185,7 +185,7 @@ async fn check_target_available(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> R
         .hint("add a node:  pontoon token create, then pontoon join on it"))
 }
 
-/// If this node leads, transfers leadership to the reachable voter with the highest applied index, and to a witness
+/// If this node leads, transfers leadership to the reachable voter that has flushed the most entries, and to a witness
 /// or a suspect only if no other is reachable. Returns the transfer target, which is not yet elected.
 pub async fn transfer_leadership(cluster: &Cluster, rpc: &Rpc) -> Option<NodeId> {
     let node = cluster.node();
@@ -199,8 +199,9 @@ pub async fn transfer_leadership(cluster: &Cluster, rpc: &Rpc) -> Option<NodeId>
     };
     let others = responses.iter().filter(|(other, node_stats)| is_eligible(other, node_stats));
     let suspects = responses.get(&node).map_or(&[][..], |own| &own.suspects);
-    let (&transfer_target, _) = others.max_by_key(|(other, node_stats)| {
-        (!suspects.contains(&other.0), !state.members().is_witness(**other), node_stats.applied)
+    let flushed = cluster.matched();
+    let (&transfer_target, _) = others.max_by_key(|(other, _)| {
+        (!suspects.contains(&other.0), !state.members().is_witness(**other), flushed.get(*other).copied())
     })?;
     let requested = cluster.transfer_leader(transfer_target).await;
     requested
