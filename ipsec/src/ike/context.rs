@@ -58,7 +58,7 @@ pub trait View {
         v4: bool,
     ) -> Option<IpAddr>;
     /// Returns true if the pool of this inner address has few free ones.
-    fn is_pool_nearly_full(&self, _address: IpAddr) -> bool {
+    fn has_few_free_addresses(&self, _address: IpAddr) -> bool {
         false
     }
     /// Returns the IKE SA that holds this inner address.

@@ -4,7 +4,7 @@
 //! response arrives. The request and its response are one change each, so the pace depends on the `LogLoad`.
 //!
 //! A check is due after `dpd`. If we have sent the peer nothing, no traffic is being lost, and the check may wait for `dpd_idle`.
-//! A NAT keepalive then takes the place of each omitted one, and needs no commit.
+//! NAT keepalives then take the place of the omitted ones, and need no commit.
 //!
 //! The first of these policies that applies delays a check that is due:
 //!
@@ -101,7 +101,9 @@ impl Endpoint {
         }
         let idle_until = idle_until(record, timers.last_activity, ctx);
         if idle_until > ctx.now {
-            *delay = CheckDelay { not_before: idle_until.min(ctx.now.after(dpd_ms)), turn: Turn::NotDelayed };
+            // Keepalives are not retransmitted, so a mapping must outlast the loss of one.
+            let again_at = ctx.now.after(dpd_ms.min(limits::KEEPALIVE_INTERVAL_MS));
+            *delay = CheckDelay { not_before: idle_until.min(again_at), turn: Turn::NotDelayed };
             self.keepalives.replace_check(record);
             return None;
         }
@@ -228,7 +230,7 @@ fn idle_until(record: &IkeRecord, heard_at: Millis, ctx: &Context<'_>) -> Millis
     // Without a Child SA, the check may carry a Delete (`recovery`).
     let is_urgent = has_sent
         || record.children.is_empty()
-        || record.inner_addresses.iter().any(|address| ctx.view.is_pool_nearly_full(*address))
+        || record.inner_addresses.iter().any(|address| ctx.view.has_few_free_addresses(*address))
         || has_rival(record, ctx);
     if is_urgent { heard_at } else { until }
 }

@@ -78,16 +78,16 @@ fn checks_and_keepalives(lab: &mut Lab, clients: &mut [Client], intervals: u64) 
 fn idle_peer_gets_keepalives_instead_of_most_checks() {
     let for_all = DpdIdle { is_for_nat_clients: false, ..RARELY };
     for (what, dpd_idle, has_nat, is_nearly_full, expected) in [
-        ("behind a NAT", RARELY, true, false, (2, 18)),
+        ("behind a NAT", RARELY, true, false, (2, 28)),
         ("no NAT", RARELY, false, false, (20, 0)),
         ("no NAT, configured", for_all, false, false, (2, 0)),
-        ("never", DpdIdle { ms: u64::MAX, ..for_all }, true, false, (0, 20)),
+        ("never", DpdIdle { ms: u64::MAX, ..for_all }, true, false, (0, 29)),
         ("a nearly full pool", RARELY, true, true, (20, 0)),
         ("only dpd", DpdIdle::default(), true, false, (20, 0)),
     ] {
         let mut lab = Lab::new();
         lab.gateway.connections[0].dpd_idle = dpd_idle;
-        lab.cluster.is_pool_nearly_full = is_nearly_full;
+        lab.cluster.has_few_free_addresses = is_nearly_full;
         let config = ipsec::client::Config { encapsulate: has_nat, ..client_config("alice") };
         let mut clients = [lab.connect(config)];
         assert_eq!(checks_and_keepalives(&mut lab, &mut clients, 20), expected, "{what}");
@@ -103,7 +103,7 @@ fn unanswered_packet_ends_the_idle_interval() {
     let child = lab.only().children[0].spi_in;
     lab.last_outbound.insert(child, Millis(lab.now));
     assert_eq!(checks_and_keepalives(&mut lab, &mut clients, 1), (1, 0));
-    assert_eq!(checks_and_keepalives(&mut lab, &mut clients, 2), (0, 2));
+    assert_eq!(checks_and_keepalives(&mut lab, &mut clients, 2), (0, 3));
 }
 
 #[test]

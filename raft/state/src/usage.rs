@@ -21,6 +21,9 @@ use super::users::Users;
 /// A pool is nearly full when at most one in this many addresses is free.
 const NEARLY_FULL_ONE_IN: u128 = 10;
 
+/// A burst of logins can take this many addresses before dead peers have been found.
+const BURST_ADDRESSES: u128 = 256;
+
 /// Counts the SAs of each connection in a changing set of segments.
 #[derive(Debug, Default)]
 pub struct SaCounter {
@@ -169,6 +172,12 @@ impl PoolCount {
         size > 0 && held >= size - size / NEARLY_FULL_ONE_IN
     }
 
+    /// Like `is_nearly_full`, with room for a burst of logins. A small pool has few free addresses once half are held.
+    pub fn has_few_free(&self) -> bool {
+        let (held, size) = self.shared();
+        self.is_nearly_full() || size.saturating_sub(held) <= BURST_ADDRESSES.min(size / 2)
+    }
+
     pub fn family(&self) -> &'static str {
         if self.v4 { "ipv4" } else { "ipv6" }
     }
@@ -192,6 +201,25 @@ impl ConnectionCounts {
             if count.ike == 0 {
                 counts.remove(name);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_pool_has_few_free_addresses_before_it_is_nearly_full() {
+        for (size, leased, expected) in [
+            (6, 2, [false; 2]),
+            (6, 3, [true, false]),
+            (1_000, 700, [false; 2]),
+            (1_000, 800, [true, false]),
+            (9_000, 8_100, [true; 2]),
+        ] {
+            let pool = PoolCount { size, leased, ..PoolCount::default() };
+            assert_eq!([pool.has_few_free(), pool.is_nearly_full()], expected, "{leased} of {size}");
         }
     }
 }

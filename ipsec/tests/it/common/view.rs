@@ -19,7 +19,7 @@ pub struct Cluster {
     pub nodes: Vec<NodeAddress>,
     pub behind_nat: bool,
     pub is_unfit: bool,
-    pub is_pool_nearly_full: bool,
+    pub has_few_free_addresses: bool,
     pub is_before_version_3: bool,
     pub is_before_version_5: bool,
     pub configured_at: Option<Millis>,
@@ -154,8 +154,8 @@ impl View for LabView<'_> {
     fn configured_at(&self) -> Option<Millis> {
         self.cluster.configured_at
     }
-    fn is_pool_nearly_full(&self, _: IpAddr) -> bool {
-        self.cluster.is_pool_nearly_full
+    fn has_few_free_addresses(&self, _: IpAddr) -> bool {
+        self.cluster.has_few_free_addresses
     }
     fn is_unfit(&self) -> bool {
         self.cluster.is_unfit

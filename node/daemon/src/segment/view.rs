@@ -182,8 +182,8 @@ impl View for SegmentView<'_> {
         self.state.leases().free_address(pool.leasable(v4), peer, requested, self.segment, &busy)
     }
 
-    fn is_pool_nearly_full(&self, address: IpAddr) -> bool {
-        self.usage.is_some_and(|usage| usage.is_pool_nearly_full(address))
+    fn has_few_free_addresses(&self, address: IpAddr) -> bool {
+        self.usage.is_some_and(|usage| usage.has_few_free_addresses(address))
     }
 
     fn holder(&self, address: IpAddr) -> Option<Arc<IkeRecord>> {

@@ -91,9 +91,9 @@ impl UsageMeter {
         self.levels.lock().leases.pools().to_vec()
     }
 
-    /// Returns whether `address` is in a pool that was nearly full at the last `follow`.
-    pub fn is_pool_nearly_full(&self, address: IpAddr) -> bool {
-        self.levels.lock().leases.pool_of(address).is_some_and(PoolCount::is_nearly_full)
+    /// Returns whether `address` is in a pool that had few free addresses at the last `follow`.
+    pub fn has_few_free_addresses(&self, address: IpAddr) -> bool {
+        self.levels.lock().leases.pool_of(address).is_some_and(PoolCount::has_few_free)
     }
 }
 
