@@ -131,6 +131,8 @@ async fn reconcile(
             caught_up.clear();
             continue;
         }
+        // A leader that has given up its vote may be asked to take it again. Its own state is the reference.
+        caught_up.insert(status.node);
         caught_up.retain(|node| status.learners.contains(node));
         if let Some(node) = candidate(&cluster, &status, &caught_up, unready) {
             match compare(&cluster, node, ahead).await {

@@ -164,8 +164,8 @@ impl LeaveContext {
             loop {
                 tokio::time::sleep(cluster.timing().election_max).await;
                 let (overview, quorum) = self.quorum_without(node).await;
-                // Once the log has the voters without this node, the change only awaits its commit.
-                if cluster.status().voters.contains(&node)
+                // A change of the voters that has begun cannot be withdrawn.
+                if cluster.status().voter_sets.iter().all(|set| set.contains(&node))
                     && let Err(refusal) = check_safe_to_leave(&self.name, &overview, &quorum, accept_risk)
                 {
                     return refusal;
