@@ -77,9 +77,12 @@ pub fn plan(state: &State, view: LeaderView<'_>, at: Millis) -> Plan {
     planner.take_over(&nodes);
     planner.separate(state, &nodes, view.liveness.pinned.contains(&Segment(0)));
     planner.drain(&nodes);
+    // A move pauses its tunnels until its commit, which the exit of a voter or of the leader can delay.
+    let is_stopping =
+        |member: &Member| member.draining == Draining::UntilStart && nodes.alive.contains(&member.id);
     if nodes.eligible.iter().any(|node| state.members().has_own_addresses(*node)) {
         planner.share_empty_segments(state, &nodes, &pinned(state, view));
-    } else {
+    } else if !state.members().iter().any(is_stopping) {
         planner.rebalance(&nodes, &pinned(state, view));
     }
     Plan {

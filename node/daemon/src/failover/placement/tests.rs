@@ -329,6 +329,18 @@ fn drained_node_serves_in_place_of_one_that_is_cut_off() {
 }
 
 #[test]
+fn rebalancing_waits_until_a_stopping_node_has_gone() {
+    let mut cluster = TestCluster::settled(2);
+    let stopping = ids(&cluster)[0];
+    cluster.drain(stopping, Draining::UntilStart);
+    cluster.settle();
+    cluster.join(3);
+    assert_eq!(cluster.settle(), 0);
+    cluster.silence(stopping);
+    assert_eq!(cluster.settle(), Segment::COUNT / 2);
+}
+
+#[test]
 fn drained_node_owns_no_segments_until_undrain() {
     let mut cluster = TestCluster::settled(3);
     let node = ids(&cluster)[0];
@@ -418,7 +430,12 @@ proptest! {
                 0 => cluster.silence(node),
                 1 => cluster.start(node),
                 2 => cluster.drain(node, Draining::UntilUndrain),
-                3 => cluster.drain(node, Draining::UntilStart),
+                // The shares are evened out once the stopping node has exited.
+                3 => {
+                    cluster.drain(node, Draining::UntilStart);
+                    cluster.settle();
+                    cluster.silence(node);
+                }
                 4 => cluster.drain(node, Draining::No),
                 _ if all.len() < 9 => {
                     cluster.join(all.len() as u64 + 1);
