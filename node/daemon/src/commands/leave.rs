@@ -112,6 +112,9 @@ impl LeaveContext {
                 .why("the membership changes only while a majority of the remaining voters is up")
                 .hint("pontoon status")
                 .hint("pontoon leave   (again: it resumes where it stopped)")
+                .hint(format!(
+                    "to stay instead:  pontoon members promote {node}, then pontoon undrain {node}"
+                ))
         })??;
         tracing::info!("left the cluster");
         Ok(api::Left { node, cluster: cluster_name, voters: quorum.voters, spare: quorum.spare })
