@@ -18,11 +18,16 @@ pub async fn propose(cluster: &Cluster, command: Command) -> ControlResult<raft:
 pub async fn propose_idempotent(cluster: &Cluster, command: Command) -> ControlResult<raft::Committed> {
     for _ in 1..ATTEMPTS_MAX {
         match cluster.propose(command.clone()).await {
-            Err(ProposeError::Unknown) if cluster.barrier().await.is_ok() => {}
+            Err(ProposeError::Unknown) if still_commits(cluster).await => {}
             result => return result.map_err(proposal_error),
         }
     }
     propose(cluster, command).await
+}
+
+/// Waits for less than a proposal does, so that the failure of both reaches the caller before its own timeout.
+async fn still_commits(cluster: &Cluster) -> bool {
+    matches!(tokio::time::timeout(cluster.timing().lag_max(), cluster.barrier()).await, Ok(Ok(())))
 }
 
 /// Converts a proposal error to a user-facing error.
