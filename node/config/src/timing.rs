@@ -27,7 +27,7 @@ impl Timing {
     };
     /// For dedicated machines on one LAN.
     pub const FAST: Timing =
-        Timing { raft: raft_base::timing::FAST, probe_ms: 8, suspect_ms: 24, lease_ms: 26, ..Timing::LAN };
+        Timing { raft: raft_base::timing::FAST, probe_ms: 8, suspect_ms: 24, lease_ms: 24, ..Timing::LAN };
     /// For sites tens of milliseconds apart.
     pub const WAN: Timing = Timing {
         raft: raft_base::timing::WAN,
