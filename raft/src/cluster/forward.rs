@@ -55,7 +55,7 @@ pub async fn propose(cluster: &Cluster, proposal: Proposal) -> Result<Outcome, P
 pub async fn barrier(inner: &Arc<Inner>) -> Result<(), ProposeError> {
     let mut retry = Retry::new(inner);
     loop {
-        let written = tokio::time::timeout(inner.timing.proposal, inner.raft.write_blank()).await;
+        let written = tokio::time::timeout(inner.timing.proposal, inner.write_blank()).await;
         let refused = match written.unwrap_or(Err(ProposeError::Unknown)) {
             Err(ProposeError::NotLeader(Some(leader))) if leader.0 != inner.identity.node => {
                 match forward(inner, &leader, Request::Barrier).await {

@@ -26,6 +26,7 @@ mod start;
 mod status;
 mod storage_key;
 pub(crate) mod successor;
+mod transfer;
 
 pub(crate) use start::start;
 pub use storage_key::KeyStep;
@@ -39,12 +40,12 @@ use crypto::Secret;
 use ipsec::mutants::Mutant;
 use ipsec::record::{Change, Sealed};
 use ipsec::types::{Incarnation, Millis};
-use tokio::sync::{Mutex, Semaphore, broadcast, watch};
+use tokio::sync::{Mutex, Semaphore, SemaphorePermit, broadcast, watch};
 use tokio::task::JoinSet;
 
 use crate::blocking::run_blocking;
 use crate::continuity::{Integrity, Origin};
-use crate::types::{ProposeError, RaftStatus, Role};
+use crate::types::{ProposeError, RaftStatus};
 
 use crate::adapter::{Answer, Applied, MembershipWatch, Proposal, Published, RaftNode};
 use crate::metrics::Timings;
@@ -386,20 +387,6 @@ impl Cluster {
         self.inner.raft.replace_leader(leader).await
     }
 
-    /// Transfers leadership to `to`, a voter with the complete log, without an election timeout. Returns once this node
-    /// has stepped down, or fails after the proposal timeout if it is still the leader.
-    pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ProposeError> {
-        self.inner.raft.transfer_leader(to).await?;
-        let stepped_down = async {
-            while self.status().role == Role::Leader {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
-        tokio::time::timeout(self.inner.timing.proposal, stepped_down)
-            .await
-            .map_err(|_| ProposeError::Unknown)
-    }
-
     /// Returns the latency histograms of flushes and commits since the start.
     pub fn timings(&self) -> Arc<Timings> {
         self.inner.timings.clone()
@@ -424,7 +411,7 @@ impl Cluster {
                 Command::decode(bytes.as_bytes()).map_err(|error| error.to_string())?;
                 self.propose_local(Proposal(bytes)).await.map(|outcome| outcome.index)
             }
-            Request::Barrier => self.inner.raft.write_blank().await,
+            Request::Barrier => self.inner.write_blank().await,
             // The leader promotes a learner only after it has compared digests.
             Request::Digest(_) if !self.is_started() => {
                 return Err("the node has not finished starting".into());
@@ -492,9 +479,7 @@ impl Cluster {
 
     /// Proposes to this node's own log.
     pub(crate) async fn propose_local(&self, proposal: Proposal) -> Result<Outcome, ProposeError> {
-        let Ok(_slot) = self.inner.proposals.acquire().await else {
-            return Err(ProposeError::Fatal("the node is shutting down".into()));
-        };
+        let _slot = self.inner.proposal_slot().await?;
         // A timeout does not withdraw the proposal, which may already be in the log.
         let write = self.inner.raft.write(proposal);
         match tokio::time::timeout(self.inner.timing.proposal, write).await {
@@ -507,6 +492,16 @@ impl Cluster {
 }
 
 impl Inner {
+    /// Waits until this node may add an entry to its own log.
+    async fn proposal_slot(&self) -> Result<SemaphorePermit<'_>, ProposeError> {
+        self.proposals.acquire().await.map_err(|_| ProposeError::Fatal("the node is shutting down".into()))
+    }
+
+    async fn write_blank(&self) -> Result<u64, ProposeError> {
+        let _slot = self.proposal_slot().await?;
+        self.raft.write_blank().await
+    }
+
     /// Returns the reason why this node has stopped, if it is more specific than openraft's.
     fn cause(&self) -> Option<StoreError> {
         self.published.too_old().borrow().clone().or_else(|| self.stop_reason.cause())

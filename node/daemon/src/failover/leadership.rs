@@ -23,7 +23,7 @@ pub async fn run(cluster: Cluster, monitor: PeerMonitor) {
                 "transferring the leadership to a node whose links reach more gateways"
             );
         }
-        if let Err(error) = cluster.transfer_leader(to).await {
+        if let Err(error) = cluster.transfer_leader_after_catch_up(to).await {
             tracing::warn!(to = name, %error, "leadership transfer failed");
         }
     }
