@@ -26,8 +26,8 @@ pub struct LogWatch {
     writes: Wait<u64>,
     /// The rounds that the longest of the recent flushes has taken.
     flush_rounds: u64,
-    /// The rounds since the last write.
-    idle_rounds: u64,
+    /// The rounds since a write last waited for longer than a quick flush.
+    rounds_since_slow: u64,
     last_log: u64,
     entries: Wait<[u64; 3]>,
     proposals: Wait<u64>,
@@ -68,11 +68,11 @@ impl LogWatch {
             let remembered = if self.writes.rounds < QUICK_ROUNDS { 0 } else { self.flush_rounds * 7 / 8 };
             self.flush_rounds = self.writes.rounds.max(remembered);
         }
-        self.idle_rounds = if writes.is_some() || has_appended { 0 } else { self.idle_rounds + 1 };
-        // Only a flush shows that a disk has recovered, so an old one says nothing about an idle disk.
-        let is_recent = self.idle_rounds < SLOW_ROUNDS;
         let limit = (2 * self.flush_rounds).clamp(SYMPTOM_ROUNDS, STALL_ROUNDS_MAX);
         let waited = self.writes.update(writes, true);
+        self.rounds_since_slow = if waited >= QUICK_ROUNDS { 0 } else { self.rounds_since_slow + 1 };
+        // An idle disk cannot show that it has recovered, so an old flush counts only once the next one is slow too.
+        let is_recent = self.rounds_since_slow < limit.max(SLOW_ROUNDS);
         // The longer limit must not delay the takeover from a disk that gets slow and then stalls.
         let is_slow = self.flush_rounds >= SLOW_ROUNDS || (SLOW_ROUNDS..limit).contains(&waited);
         Symptoms::DISK.when(waited >= limit)
@@ -119,8 +119,10 @@ mod tests {
         let mut last_of = |rounds, writes| (0..rounds).fold(None, |_, _| Some(watch.check_disk(writes, 0)));
         last_of(80, Some(0));
         assert_eq!(last_of(1, None), Some(Symptoms::SOMEWHAT_SLOW));
+        assert_eq!(last_of(SLOW_ROUNDS, None), Some(Symptoms::SOMEWHAT_SLOW), "others may still flush");
         assert_eq!(last_of(SLOW_ROUNDS, None), Some(Symptoms::NONE));
-        assert_eq!(last_of(1, Some(1)), Some(Symptoms::SOMEWHAT_SLOW), "the next flush may be slow too");
+        assert_eq!(last_of(QUICK_ROUNDS, Some(1)), Some(Symptoms::NONE), "the next flush may be quick");
+        assert_eq!(last_of(1, Some(1)), Some(Symptoms::SOMEWHAT_SLOW));
     }
 
     #[test]
