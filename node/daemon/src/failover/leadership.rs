@@ -12,7 +12,8 @@ pub async fn run(cluster: Cluster, monitor: PeerMonitor) {
     while changes.changed().await.is_ok() {
         let next_leader = monitor.judgement().next_leader;
         let is_new = std::mem::replace(&mut previous, next_leader) != next_leader;
-        let Some(to) = next_leader else { continue };
+        // The judgement can still name a node that has just been elected.
+        let Some(to) = next_leader.filter(|to| *to != cluster.node()) else { continue };
         if cluster.status().role != Role::Leader {
             continue;
         }
