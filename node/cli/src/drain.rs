@@ -10,8 +10,8 @@ use node_control::call;
 
 use super::{Context, duration};
 
-/// Extra time allowed for the reply after the deadline.
-const MARGIN: Duration = Duration::from_secs(5);
+/// Extra time allowed for the reply after the deadline. It outlasts a failed proposal, so that the reply names the cause.
+const MARGIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub struct DrainArgs {

@@ -23,6 +23,7 @@ use node_control::config::ConfigStore as _;
 use node_control::https::invalid_token;
 use node_control::{Audit, AuditArguments, BoxFuture, Caller, ControlResult, Privilege, Response, Row};
 use raft::state::{AuditRecord, Command};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use self::arguments::{argument, fit, printable};
@@ -35,6 +36,8 @@ use crate::failover::judgement::Symptoms;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which a call waits for an overdue flush, which tells a slow disk from a stalled one.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which a call waits for the backlog on a stalled disk. With the waits before and after, it is below the caller's 5 s.
+const BACKLOG_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Bytes of an error that a record keeps.
 const ERROR_LEN_MAX: usize = 256;
 
@@ -81,8 +84,7 @@ impl Daemon {
         work: BoxFuture<'_, ControlResult<Response>>,
     ) -> ControlResult<Response> {
         if self.is_disk_stalled().await {
-            let text = format!("{} cannot record the command; nothing was changed", self.config.name);
-            let refusal = Err(self.with_stalled_disk(UserError::timed_out(text), &record));
+            let refusal = Err(self.with_stalled_disk(self.cannot_record(), &record));
             complete(&mut record, &refusal);
             log(&record);
             return refusal;
@@ -103,12 +105,34 @@ impl Daemon {
         log(&record);
         if committed != Ok(true) || !self.commit(&record).await {
             // The disk may have stalled during the call, and the caller must still get the result.
-            let backlog = self.audit.backlog.clone();
-            // A call that never ran has already spent most of the caller's time on its proposal.
-            let limit = if committed.is_ok() { FLUSH_TIMEOUT } else { COMMIT_TIMEOUT };
-            let _ = timeout(limit, tokio::spawn(async move { backlog.add(record).await })).await;
+            let _ = timeout(COMMIT_TIMEOUT, self.add_to_backlog(record)).await;
         }
         result
+    }
+
+    /// Stores the record in a task that continues if the caller stops waiting.
+    fn add_to_backlog(&self, record: AuditRecord) -> JoinHandle<()> {
+        let backlog = self.audit.backlog.clone();
+        tokio::spawn(async move { backlog.add(record).await })
+    }
+
+    /// Waits until the record is in the backlog, also on a slow disk, but not on one that has stalled.
+    async fn store_in_backlog(&self, record: &AuditRecord) -> ControlResult<()> {
+        let mut adding = self.add_to_backlog(record.clone());
+        while timeout(BACKLOG_TIMEOUT, &mut adding).await.is_err() {
+            if self.peer_monitor.judgement().own.any(Symptoms::DISK) {
+                return Err(self.cannot_record().why(self.describe_stall()));
+            }
+        }
+        Ok(())
+    }
+
+    fn cannot_record(&self) -> UserError {
+        UserError::timed_out(format!("{} cannot record the command; nothing was changed", self.config.name))
+    }
+
+    fn describe_stall(&self) -> String {
+        format!("{} cannot flush its log (a stalled disk or storage network)", self.config.name)
     }
 
     /// Returns whether this node is faulty, and a flush does not end in time. Both its proposals and the backlog would wait for that
@@ -132,7 +156,7 @@ impl Daemon {
         } else {
             "run the command on another node".to_owned()
         };
-        error.why(format!("{name} cannot flush its log (a stalled disk or storage network)")).hint(remedy)
+        error.why(self.describe_stall()).hint(remedy)
     }
 
     /// Logs and stores a record before its change. Returns whether it is committed.
@@ -141,7 +165,7 @@ impl Daemon {
         let Some(cluster) = self.cluster().filter(|cluster| must_commit && has_trail(cluster)) else {
             let is_committed = self.commit(record).await;
             if !is_committed {
-                self.audit.backlog.add(record.clone()).await;
+                self.store_in_backlog(record).await?;
             }
             return Ok(is_committed);
         };
