@@ -28,7 +28,7 @@ use crate::suite::{Selection, Suite};
 use crate::{compose, distributions, fuzz, mutants, package, spec, tools};
 
 /// Simulations that have found a defect. In most, a majority needs a voter that has rebooted.
-const REBOOT_RUNS: [&str; 13] = [
+const REBOOT_RUNS: [&str; 14] = [
     // The leader has restarted.
     "12039 --liveness --storm 4",
     // Its heartbeats keep a majority of five, which cannot commit.
@@ -55,6 +55,8 @@ const REBOOT_RUNS: [&str; 13] = [
     "28006 --liveness --storm 4",
     // The better leader lags behind a lossy link whenever the transfer reaches it.
     "28156 --liveness --storm 4",
+    // A change of paths fails the first move to a node that has restarted.
+    "29276 --single-fault",
 ];
 
 /// Filters for nextest. The first two can run beside other work.

@@ -28,11 +28,18 @@ pub type CountLock = Arc<Mutex<()>>;
 #[derive(Debug)]
 pub struct MoveScheduler {
     migrator: Migrator,
-    running: JoinSet<(NodeId, NodeId, Result<(), String>)>,
+    running: JoinSet<(NodeId, NodeId, Cause, Result<(), String>)>,
     /// Owners with a move in progress (`None`), or in backoff until the given time.
     busy: BTreeMap<NodeId, Option<Instant>>,
-    /// The time of the last failure, by owner and target.
-    failures: BTreeMap<(NodeId, NodeId), Instant>,
+    /// The last failure, by owner and target.
+    failures: BTreeMap<(NodeId, NodeId), Failure>,
+}
+
+#[derive(Debug)]
+struct Failure {
+    at: Instant,
+    /// False for a first failure of balancing. It may have no other target, and a change of paths fails one move.
+    avoids_target: bool,
 }
 
 impl MoveScheduler {
@@ -42,8 +49,9 @@ impl MoveScheduler {
 
     /// Returns the owners and targets of the moves that have failed recently.
     pub fn failed_moves(&mut self) -> BTreeSet<(NodeId, NodeId)> {
-        self.failures.retain(|_, at| at.elapsed() < AVOID_TARGET_FOR);
-        self.failures.keys().copied().collect()
+        self.failures.retain(|_, failure| failure.at.elapsed() < 2 * AVOID_TARGET_FOR);
+        let is_avoided = |failure: &Failure| failure.avoids_target && failure.at.elapsed() < AVOID_TARGET_FOR;
+        self.failures.iter().filter(|(_, failure)| is_avoided(failure)).map(|(ends, _)| *ends).collect()
     }
 
     /// Starts one batch for each owner that is not busy. Skips moves that only even out counts, unless the plan was
@@ -52,7 +60,7 @@ impl MoveScheduler {
         let now = Instant::now();
         self.busy.retain(|_, until| until.is_none_or(|until| until > now));
         // The target that failed last is tried last.
-        shifts.sort_by_key(|shift| self.failures.get(&(shift.from, shift.to)).copied());
+        shifts.sort_by_key(|shift| self.failures.get(&(shift.from, shift.to)).map(|failure| failure.at));
         for shift in shifts {
             if self.busy.contains_key(&shift.from) || (shift.cause == Cause::Rebalanced && !has_count_lock) {
                 continue;
@@ -62,7 +70,8 @@ impl MoveScheduler {
             let limit = if shift.urgent { shift.segments.len() } else { MOVE_BATCH_MAX };
             let batch: Vec<_> = shift.segments.into_iter().take(limit).collect();
             self.running.spawn(async move {
-                (shift.from, shift.to, request_move(&rpc, shift.from, shift.to, &batch, shift.cause).await)
+                let result = request_move(&rpc, shift.from, shift.to, &batch, shift.cause).await;
+                (shift.from, shift.to, shift.cause, result)
             });
         }
     }
@@ -71,12 +80,13 @@ impl MoveScheduler {
     pub async fn next_completion(&mut self) {
         let Some(ended) = self.running.join_next().await else { return std::future::pending().await };
         match ended {
-            Ok((from, to, Ok(()))) => {
+            Ok((from, to, _, Ok(()))) => {
                 self.failures.remove(&(from, to));
                 self.busy.remove(&from);
             }
-            Ok((from, to, Err(why))) => {
-                self.failures.insert((from, to), Instant::now());
+            Ok((from, to, cause, Err(why))) => {
+                let avoids_target = cause != Cause::Rebalanced || self.failures.contains_key(&(from, to));
+                self.failures.insert((from, to), Failure { at: Instant::now(), avoids_target });
                 tracing::info!(%from, %to, why, "planned move failed; segments keep their owner for now");
                 self.busy.insert(from, Some(Instant::now() + RETRY_DELAY));
             }
