@@ -212,6 +212,7 @@ impl<C: Clock> WorkerCore<C> {
             forwarded: self.watched.get_mut(child.segment()),
         };
         let mtu = sealer.child().inner_mtu();
+        let mut must_fragment = false;
         if packets.longest() > mtu {
             match pmtu::too_long(flow, packets.longest()) {
                 TooLong::SendIcmp => {
@@ -221,13 +222,19 @@ impl<C: Clock> WorkerCore<C> {
                     }
                     return Err(DropReason::TooBig);
                 }
-                TooLong::Fragment => return sender.seal_fragments(&mut sealer, packets, mtu),
+                TooLong::Fragment => must_fragment = true,
                 TooLong::FragmentOuter => {}
             }
         }
         let mut parked = self.waiting.contains(child);
         while let Some(packet) = packets.next() {
-            let outcome = if parked { Err(DropReason::Block) } else { sender.seal(&mut sealer, packet) };
+            let outcome = if parked {
+                Err(DropReason::Block)
+            } else if must_fragment {
+                sender.seal_fragments(&mut sealer, packet, mtu)
+            } else {
+                sender.seal(&mut sealer, packet)
+            };
             match outcome {
                 Ok(()) => sender.record_forwarded(packet),
                 Err(DropReason::Block) => {
@@ -343,29 +350,19 @@ impl<C: Clock> FlowSender<'_, C> {
         Ok(())
     }
 
-    /// Fragments oversized packets and seals the fragments.
+    /// Fragments an oversized packet and seals the fragments. If the packet is parked midway, its first fragments are sent twice.
     //= ES-20
-    fn seal_fragments<P: Packets>(
+    #[cold]
+    fn seal_fragments(
         &mut self,
         sealer: &mut Sealer<'_>,
-        packets: &mut P,
+        packet: &[u8],
         mtu: usize,
     ) -> Result<(), DropReason> {
         let mut fragment = [0; 2_048];
-        while let Some(packet) = packets.next() {
-            let room = mtu.min(fragment.len());
-            let Some(mut fragments) = Fragments::new(packet, room) else {
-                self.stats.drops.count(DropReason::TooBig);
-                continue;
-            };
-            while let Some(len) = fragments.next_into(&mut fragment) {
-                if let Err(reason) = self.seal(sealer, &fragment[..len]) {
-                    // Losing one fragment loses the whole packet.
-                    self.stats.drops.count(reason);
-                    break;
-                }
-            }
-            self.record_forwarded(packet);
+        let mut fragments = Fragments::new(packet, mtu.min(fragment.len())).ok_or(DropReason::TooBig)?;
+        while let Some(len) = fragments.next_into(&mut fragment) {
+            self.seal(sealer, &fragment[..len])?;
         }
         Ok(())
     }

@@ -512,6 +512,17 @@ fn oversized_packets_are_fragmented_or_answered_with_icmp() {
     assert!(env.inside.take().is_empty());
 }
 
+#[test]
+fn oversized_packet_waits_for_sequence_numbers() {
+    let mut env = TestWorker::serving(1);
+    env.receive_inner(&udp([10, 1, 2, 3], [10, 9, 0, 7], 1_472, false));
+    assert_eq!(env.client_opens().len(), 1);
+    env.execute(vec![WorkerCommand::Grant { child: OURS, block: block(100) }]);
+    env.run_once();
+    assert_eq!(env.client_opens().iter().map(|part| part.len() - 20).sum::<usize>(), 1_480);
+    assert_eq!(env.dropped(DropReason::Block), 0);
+}
+
 //= test ES-16
 #[test]
 fn packets_without_sa_are_dropped() {
