@@ -215,12 +215,19 @@ impl Snapshots {
         self.unreadable_count.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the newest snapshot opens with the newest storage key alone. Reads the whole file.
+    /// Returns whether the newest snapshot opens with the newest storage key alone. Reads the whole file, and reports one
+    /// that opens with no key as unreadable.
     pub fn is_sealed_with_newest_key(&self) -> Result<bool, StoreError> {
         let Some(mut latest) = self.latest()? else { return Ok(true) };
-        let context = latest.seal.context.clone();
-        latest.seal = Arc::new(Seal { keys: self.keyring.keys().newest(), context });
-        Ok(io::copy(&mut latest.reader()?, &mut io::sink()).is_ok())
+        let read = |file: &SnapshotFile| io::copy(&mut file.reader()?, &mut io::sink());
+        let newest = Seal { keys: self.keyring.keys().newest(), context: latest.seal.context.clone() };
+        let all_keys = std::mem::replace(&mut latest.seal, Arc::new(newest));
+        if read(&latest).is_ok() {
+            return Ok(true);
+        }
+        latest.seal = all_keys;
+        let result = read(&latest).inspect_err(|error| latest.report_unreadable(error));
+        result.map(|_| false).map_err(StoreError::io("read", &latest.path))
     }
 
     /// Installs `file` as this node's snapshot. Renames a file that was received here, and copies and reseals one from
@@ -448,6 +455,18 @@ mod tests {
         try_read().expect_err("a longer file");
         fs::write(&made.path, good).unwrap();
         try_read().unwrap();
+    }
+
+    #[test]
+    fn damaged_piece_is_not_taken_for_an_old_key() {
+        let (_dir, snapshots) = fixture();
+        let made = snapshots.create(meta(3), |out| out.write_all(b"the state")).unwrap();
+        assert!(snapshots.is_sealed_with_newest_key().unwrap());
+        let mut bytes = fs::read(&made.path).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        fs::write(&made.path, bytes).unwrap();
+        snapshots.is_sealed_with_newest_key().unwrap_err();
+        assert!(snapshots.needs_replacement());
     }
 
     #[test]
