@@ -488,6 +488,7 @@ impl Sas {
     pub(super) fn check(&self, leases: &Leases) -> Result<(), &'static str> {
         let mut children = 0;
         let mut held = 0;
+        let mut moving = 0;
         let mut logins = LoginCounts::default();
         for (spi, stored) in self.records.iter() {
             let record = stored.get();
@@ -518,10 +519,12 @@ impl Sas {
             logins.update(None, Some(record));
             children += record.children.len();
             held += record.inner_addresses.len();
+            moving += usize::from(endpoint_keys(Some(record))[1].is_some());
         }
         let lengths =
             [&self.by_peer, &self.by_endpoint[0], &self.by_connection, &self.by_peer_address].map(Index::len);
-        ensure(lengths == [self.records.len(); 4], "an index entry without a record")?;
+        let has_surplus = lengths != [self.records.len(); 4] || self.by_endpoint[1].len() != moving;
+        ensure(!has_surplus, "an index entry without a record")?;
         ensure(self.children.len() == children, "an index entry without a Child SA")?;
         let counted = self.count(self.counts.keys().copied());
         let actual = SaCount { ike: self.records.len() as u64, children: children as u64 };
