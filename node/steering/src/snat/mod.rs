@@ -21,7 +21,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 pub use credits::{Account, Credits};
 use ipsec::esp::flow::protocol::{ICMP, UDP};
-use ipsec::policy::snat::{ALIASES, Snat};
+use ipsec::policy::snat::{ALIASES, Block, Snat};
 use node_io::netlink::{Netlink, NetlinkError};
 use node_io::nftables::conntrack::Entry;
 use node_io::nftables::{Change, Element, Table};
@@ -44,6 +44,8 @@ pub struct Translator {
     guard: Table,
     guard_content: Vec<Change>,
     guard_description: Vec<Vec<u8>>,
+    /// The first alias and the end of each block in `rules::SERVED`, or `None` after a failed commit.
+    served: Option<BTreeSet<(u32, u32)>>,
     /// The drops that `take_drops` has returned.
     counted: [u64; rules::DROPS.len()],
 }
@@ -56,6 +58,7 @@ impl Translator {
             guard: Table::persistent(rules::GUARD)?,
             guard_content: Vec::new(),
             guard_description: Vec::new(),
+            served: None,
             counted: Default::default(),
         })
     }
@@ -64,6 +67,7 @@ impl Translator {
     pub fn install(&mut self, config: &Config, snat: &Snat) -> io::Result<()> {
         (self.guard_content, self.guard_description) = (rules::guard(config, snat), Vec::new());
         self.repair()?;
+        self.served = None;
         self.table.replace(&rules::table(config, snat))?;
         self.counted = Default::default();
         Ok(())
@@ -90,16 +94,26 @@ impl Translator {
         Ok(())
     }
 
-    /// Replaces the pool addresses whose replies this node tracks without passing them through a worker.
+    /// Replaces the pool addresses whose replies this node tracks without passing them through a worker. Writes only the
+    /// difference, because a large commit is not atomic.
     pub fn set_served(&mut self, snat: &Snat, clients: &BTreeSet<IpAddr>) -> io::Result<()> {
-        let mut elements = Vec::new();
-        for block in clients.iter().filter_map(|client| snat.block(*client)) {
+        let aliases = |block: Block| {
             let first = snat.alias(block.address, block.first).to_bits();
-            let end = Element { is_end: true, ..Element::key((first + u32::from(block.len)).to_be_bytes()) };
-            elements.extend([Element::key(first.to_be_bytes()), end]);
-        }
-        self.table
-            .commit(&[Change::Clear { set: rules::SERVED }, Change::Put { set: rules::SERVED, elements }])
+            (first, first + u32::from(block.len))
+        };
+        let served: BTreeSet<_> =
+            clients.iter().filter_map(|client| snat.block(*client)).map(aliases).collect();
+        let set = rules::SERVED;
+        let changes = match self.served.take() {
+            Some(known) => [
+                Change::Take { set, elements: intervals(known.difference(&served)) },
+                Change::Put { set, elements: intervals(served.difference(&known)) },
+            ],
+            None => [Change::Clear { set }, Change::Put { set, elements: intervals(served.iter()) }],
+        };
+        self.table.commit(&changes)?;
+        self.served = Some(served);
+        Ok(())
     }
 
     /// Returns the packets that the rules have dropped since the last call, by reason.
@@ -110,6 +124,14 @@ impl Translator {
         });
         drops.collect()
     }
+}
+
+/// Returns the elements that begin and end each range.
+fn intervals<'a>(ranges: impl Iterator<Item = &'a (u32, u32)>) -> Vec<Element> {
+    let bounds = |(first, end): &(u32, u32)| {
+        [Element::key(first.to_be_bytes()), Element { is_end: true, ..Element::key(end.to_be_bytes()) }]
+    };
+    ranges.flat_map(bounds).collect()
 }
 
 /// Removes the table that outlives the process, if it exists.

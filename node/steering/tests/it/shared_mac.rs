@@ -7,11 +7,13 @@ use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use ipsec::policy::Selector;
+use ipsec::policy::snat::{Block, Run, Snat};
 use ipsec::types::{Segment, Spi};
 use node_io::{InnerBatch, Inside, KeptSegments, Outside, RecvBatch, open_esp};
 use node_steering::Mode;
+use node_steering::snat::Translator;
 
-use crate::nodes::{CLIENT, Capture, NODES, Node, SERVICE, TestEnv, network, run};
+use crate::nodes::{CLIENT, Capture, NODES, Node, SERVICE, TestEnv, config, network, run};
 
 const SHARED: [&str; 2] = ["01:00:5e:40:02:01", "33:33:40:00:00:01"];
 
@@ -361,4 +363,24 @@ fn drop_unicast_in_l2_multicast_is_reported() {
     env.nodes[0].sysctl("net.ipv4.conf.out0.drop_unicast_in_l2_multicast", "1").unwrap();
     let error = Node::try_start(&env, 0, Mode::SharedMac).err().unwrap();
     assert!(error.contains("drop_unicast_in_l2_multicast = 1"), "{error}");
+}
+
+#[test]
+fn served_blocks_follow_logins_and_logouts_of_neighbours() {
+    let Some((_env, nodes)) = TestEnv::with_nodes(1, Mode::SharedMac) else { return };
+    nodes[0].call(|_| {
+        let address = SERVICE[0].parse().unwrap();
+        let first_block = Block { address, first: 16_384, len: 256 };
+        let runs = vec![Run { first_client: [10, 99, 0, 0].into(), clients: 8, first_block }];
+        let snat = Snat { addresses: vec![address], runs, ..Snat::default() };
+        let mut translator = Translator::open().unwrap();
+        translator.install(&config(Mode::SharedMac), &snat).unwrap();
+        for hosts in [&[1, 3][..], &[1, 2, 3], &[1, 2, 3], &[0, 1, 3, 4], &[2, 4], &[], &[5, 6, 7], &[6]] {
+            let clients = hosts.iter().map(|host| IpAddr::from([10, 99, 0, *host])).collect();
+            translator.set_served(&snat, &clients).unwrap();
+            let sets = run("nft list sets");
+            let is_listed = |host: &u8| sets.contains(&format!("255.0.{}.0/24", 64 + host));
+            assert_eq!(Vec::from_iter((0..8).filter(is_listed)), hosts, "{sets}");
+        }
+    });
 }
