@@ -27,7 +27,7 @@ groups:
         expr: |
           pontoon_health{code=~"config-not-enforced|steering-settings|neighbour-proxy|snat|guard-missing|route-conflict|dynamic-routes"} == 1
           or pontoon_health{code=~"snat-exhausted|conntrack-full|forged-sources|address-lost"} == 1
-          or pontoon_health{code=~"radius-unavailable|ocsp-unavailable|certificates-unenforced|certificates-unrecorded"} == 1
+          or pontoon_health{code=~"radius-unavailable|radius-port|ocsp-unavailable|certificates-unenforced|certificates-unrecorded"} == 1
           or pontoon_health{code=~"firewall-drops|firewall-blocks|asymmetric-routing|address-conflict|settings-differ"} == 1
           or pontoon_health{code=~"not-a-member|no-spare-node|even-voters|tunnel-down|node-down|catching-up"} == 1
           or pontoon_health{code=~"log-unverified|stale-sas|rotating|voter-lagging|starting|disk-slow|block-waits"} == 1

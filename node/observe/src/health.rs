@@ -121,6 +121,7 @@ health_codes! {
     PoolFull, "pool-full", Warning, "add addresses to the pool; new clients get no tunnel until one is free";
     PoolNearlyFull, "pool-nearly-full", Warning, "add addresses to the pool";
     RadiusUnavailable, "radius-unavailable", Warning, "check the server and the route to it, and that it lists this node's own address as a client with the same secret";
+    RadiusPort, "radius-port", Warning, "stop the program that has UDP port 3799, which `ss -ulpn` names; until then, the server cannot end sessions through that address";
     RadiusRejections, "radius-rejections", Warning, "`pontoon events` names the attribute; remove it on the server or list it in ignore_attributes";
     RadiusNamesTrusted, "radius-names-trusted", Warning, "run `pontoon upgrade` and `pontoon config apply`; first see names_verified in docs/clients/radius.md";
     RadiusUnenforced, "radius-unenforced", Warning, "run `pontoon config apply` to reject such users; list attributes that do not matter in ignore_attributes";

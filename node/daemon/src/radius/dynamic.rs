@@ -11,7 +11,9 @@
 //! without can only disconnect a session by its id, which is never reused. The cache of responses is local, so a session
 //! also records its latest CoA-Requests in the log.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,7 +29,7 @@ use ipsec::types::{Millis, Spi};
 use node_api::error::Exit;
 use node_config::active::CurrentGateway;
 use node_control::ControlResult;
-use node_observe::Observe;
+use node_observe::{HealthCode, Observe};
 use parking_lot::{Mutex, MutexGuard};
 use raft::task::SpawnBoxed;
 use tokio::net::UdpSocket;
@@ -93,7 +95,6 @@ pub async fn serve<S: Sessions>(
     let mut enforced = gateway.enforced();
     let mut listeners = JoinSet::new();
     let mut open: HashMap<IpAddr, AbortHandle> = HashMap::new();
-    let mut refused = BTreeSet::new();
     loop {
         let current = gateway.load().clone();
         let own = own_addresses(&current).await;
@@ -108,21 +109,21 @@ pub async fn serve<S: Sessions>(
             stays
         });
         while listeners.try_join_next().is_some() {}
+        let mut failures = Vec::new();
         for address in wanted {
-            if open.contains_key(&address) {
-                continue;
-            }
+            let Entry::Vacant(entry) = open.entry(address) else { continue };
             match UdpSocket::bind((address, PORT)).await {
                 Ok(socket) => {
-                    refused.remove(&address);
-                    open.insert(address, listeners.spawn_boxed(listen(socket, address, handler.clone())));
+                    _ = entry.insert(listeners.spawn_boxed(listen(socket, address, handler.clone())))
                 }
-                Err(error) if refused.insert(address) => {
-                    tracing::warn!(%address, port = PORT, %error, "cannot listen for RADIUS Disconnect and CoA requests");
-                }
-                Err(_) => {}
+                // No request reaches this node at an address that it lacks.
+                Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {}
+                Err(error) => failures.push(format!("{}: {error}", SocketAddr::new(address, PORT))),
             }
         }
+        handler.observe.check(HealthCode::RadiusPort, !failures.is_empty(), || {
+            format!("cannot listen for Disconnect and CoA requests on {}", failures.join("; "))
+        });
         tokio::select! {
             // `gateway` holds the sender, so the channel stays open.
             _ = enforced.changed() => {}

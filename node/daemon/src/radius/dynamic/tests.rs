@@ -238,3 +238,26 @@ async fn rejected_requests_carry_error_cause() {
     let orphaned = new_handler(false);
     assert_eq!(exchange(&orphaned, &request(1, DISCONNECT, &[ID], "corp")).await, Ok((42, 506)));
 }
+
+#[tokio::test]
+async fn port_in_use_raises_a_code_while_it_is_needed() {
+    // If this fails, another program has the port, which serves as well.
+    let _other = UdpSocket::bind(("127.0.0.1", PORT)).await;
+    let RequestHandler { sessions, gateway, observe, cluster_clock, .. } = new_handler(true);
+    let servers = vec!["127.0.0.1:1812".parse().unwrap()];
+    let radius = Arc::new(Radius { servers, requests: true, ..crate::radius::tests::radius(&[]) });
+    let check = async {
+        for (revision, radius) in [(2, vec![radius]), (3, Vec::new())] {
+            let expected = !radius.is_empty();
+            gateway.enforce(Arc::new(Gateway { revision, radius, ..Gateway::default() }));
+            while observe.health().iter().any(|it| it.code == "radius-port") != expected {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        result = tokio::time::timeout(REBIND_INTERVAL, check) => result.unwrap(),
+        () = serve(sessions, gateway.clone(), observe.clone(), cluster_clock) => panic!("the listener ended"),
+    }
+}
