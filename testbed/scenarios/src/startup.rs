@@ -58,6 +58,23 @@ fn cold_start(env: &TestEnv) -> Result {
     wait_spare(cluster, 1)?;
     fixture.ping()?;
     ensure!(fixture.client.only_sa(ALICE)?.spi_r == before.spi_r, "the client had to reconnect");
+    restarts_with_time_of_a_start(&mut fixture.cluster, alone, &manager)
+}
+
+/// `leave` executes the process again, while systemd's watchdog keeps running.
+fn restarts_with_time_of_a_start(cluster: &mut Cluster, edge: Edge, manager: &UnixDatagram) -> Result {
+    let next = || {
+        let mut message = [0; 256];
+        manager.recv(&mut message).ok().map(|len| String::from_utf8_lossy(&message[..len]).into_owned())
+    };
+    // The socket's queue is short.
+    manager.set_nonblocking(true)?;
+    std::iter::from_fn(next).for_each(drop);
+    manager.set_nonblocking(false)?;
+    cluster.leave(edge)?;
+    let timeouts = std::iter::from_fn(next).take(20).filter(|message| message.starts_with("WATCHDOG_USEC="));
+    let timeouts = Vec::from_iter(timeouts.take(2));
+    ensure!(timeouts == ["WATCHDOG_USEC=600000000", "WATCHDOG_USEC=5000000"], "{edge} sent {timeouts:?}");
     Ok(())
 }
 

@@ -107,6 +107,7 @@ pub fn run(config: NodeConfig, observe: Observe, confinement: &Confinement) -> R
     match control.block_on(run_daemon(config.clone(), observe, RaftRuntime::of(&raft)))? {
         ExitReason::Stopped => Ok(()),
         ExitReason::LeftCluster | ExitReason::Restarting => {
+            watchdog::allow_restart();
             drop(exit_helper);
             Err(confinement.reexec())
         }

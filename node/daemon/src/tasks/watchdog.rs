@@ -17,6 +17,9 @@ use crate::failover::hang::HangState;
 use crate::failover::monitor::PeerMonitor;
 use crate::runtime::RaftRuntime;
 
+/// As `TimeoutStartSec=` of the unit.
+const START_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// Returns the watchdog timeout, if systemd has enabled it for this process.
 pub fn configured_timeout() -> Option<Duration> {
     let variable = |name| std::env::var_os(name);
@@ -32,6 +35,17 @@ fn read(usec: Option<OsString>, pid: Option<OsString>, own: u32) -> Option<Durat
     usec.and_then(number).filter(|usec| *usec > 0).map(Duration::from_micros)
 }
 
+/// Allows the time of a start before the process is executed again, because systemd's watchdog keeps running.
+pub fn allow_restart() {
+    if configured_timeout().is_some() {
+        set_timeout(START_TIMEOUT);
+    }
+}
+
+fn set_timeout(timeout: Duration) {
+    systemd::notify(&format!("WATCHDOG_USEC={}", timeout.as_micros()));
+}
+
 /// Runs until the workers stop, which ends the process.
 pub async fn run(
     timeout: Duration,
@@ -40,6 +54,7 @@ pub async fn run(
     monitor: PeerMonitor,
     hangs: HangState,
 ) {
+    set_timeout(timeout);
     let mut ticker = crate::runtime::ticker(timeout / 2);
     let mut rounds = 0;
     loop {

@@ -36,7 +36,7 @@ fn service(env: &TestEnv) -> Result {
     {
         messages.push(receive_notification(&manager)?);
     }
-    ensure!(messages.len() == 3, "a starting node sent {messages:?}");
+    ensure!(messages.len() == 4, "a starting node sent {messages:?}");
     node.stop()?;
     // The node has exited, so all its notifications are queued.
     manager.set_nonblocking(true)?;
