@@ -32,7 +32,7 @@ pub struct IkeSa {
     /// In swanctl syntax: `aes256gcm16-prfsha384-ecp384`.
     pub suite: String,
     pub age_s: u64,
-    /// Time until the gateway rekeys the SA; `None` if it never does.
+    /// Time until the gateway rekeys the SA, which is negative once that is due; `None` if it never does.
     pub rekey_in_s: Option<i64>,
     pub message_ids: MessageIds,
     pub inner_addresses: Vec<IpAddr>,

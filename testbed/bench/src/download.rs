@@ -32,7 +32,7 @@ enum Victim {
 }
 
 const KINDS: [(&str, (&str, Victim, Fault)); 6] = [
-    ("outer-link", ("owner's outer link down", Victim::Owner, Fault::OuterLinkDown)),
+    ("outer-link", ("owner's outside link down", Victim::Owner, Fault::OuterLinkDown)),
     ("all-links", ("all of the owner's links down", Victim::Owner, Fault::CutOff)),
     ("killed", ("owner killed", Victim::Owner, Fault::Killed)),
     ("leader-killed", ("leader killed, owner or not", Victim::Leader, Fault::Killed)),

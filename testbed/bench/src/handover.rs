@@ -45,7 +45,7 @@ const KINDS: [(&str, (&str, Owner, Fault)); 8] = [
     ("leader-killed", ("owner (leader) killed", Owner::Leader, Fault::Killed)),
     ("all-links", ("all of the owner's links down", Owner::Follower, Fault::CutOff)),
     ("leader-all-links", ("all of the leader's links down", Owner::Leader, Fault::CutOff)),
-    ("outer-link", ("owner's outer link down", Owner::Follower, Fault::OuterLinkDown)),
+    ("outer-link", ("owner's outside link down", Owner::Follower, Fault::OuterLinkDown)),
     ("stopped", ("owner's process stopped for 5 s", Owner::Follower, Fault::Stopped(SUSPEND_TIME))),
     ("leader-stopped", ("leader's process stopped for 5 s", Owner::Leader, Fault::Stopped(SUSPEND_TIME))),
     ("drained", ("owner drained", Owner::Follower, Fault::Drained)),
@@ -54,7 +54,7 @@ const KINDS: [(&str, (&str, Owner, Fault)); 8] = [
 const GAP: &str = "longest time without a reply, ms";
 const PHASES: [&str; 3] = ["detect, ms", "commit, ms", "resume, ms"];
 const LOST: &str = "lost datagrams";
-const PAPER_RESULT: &str = "strongSwan's HA plugin: 1,630 ms (Palomares et al., ARES 2013)";
+const PAPER_RESULT: &str = "strongSwan's HA plugin: at least 1,630 ms (Palomares et al., ARES 2013)";
 
 pub fn cases() -> Vec<&'static str> {
     names_of(&KINDS)
