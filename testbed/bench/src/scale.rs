@@ -28,7 +28,7 @@ use super::plot::{self, Panel, Series};
 use super::samples::Samples;
 use super::site::gateway;
 use super::table::{Table, quantile, short, sorted};
-use super::{access, liveness, nodes};
+use super::{access, liveness, nodes, soak};
 
 /// Has more addresses than `--tunnels` allows.
 pub const POOL: &str = "10.96.0.0/11";
@@ -263,6 +263,7 @@ fn measure(
     let census = population.run(|clients| clients.census(PATIENCE))?;
     record(RETRIED, census.retried as f64);
     record(LOST, census.lost as f64);
+    soak::explain_losses(env, &cluster, &census.lost_examples)?;
     // Of the first node, which is never restarted.
     let alarms = cluster.any()?.log().matches("raised code=no-quorum").count();
     record(FALSE_ALARMS, alarms as f64);

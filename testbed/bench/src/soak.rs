@@ -133,7 +133,7 @@ fn cold_start(env: &TestEnv, cluster: &mut Cluster, population: &Population) -> 
 }
 
 /// Prints the state of each lost client, its SAs in the cluster, and the nodes' log lines about it, which name the reason.
-fn explain_losses(env: &TestEnv, cluster: &Cluster, lost: &[(String, String)]) -> Result {
+pub fn explain_losses(env: &TestEnv, cluster: &Cluster, lost: &[(String, String)]) -> Result {
     for (name, state) in lost {
         let is_about = |text: &str| {
             text.contains(name.as_str())

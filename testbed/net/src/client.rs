@@ -56,6 +56,16 @@ pub struct ClientPool {
     pub(crate) driver: Driver,
     /// The segment and the index of each client that has connected.
     pub(crate) segments: Vec<(Segment, usize)>,
+    checks: Option<Checks>,
+}
+
+/// The liveness checks that the clients send in turn.
+struct Checks {
+    interval: Duration,
+    counted_until: Instant,
+    /// The checks that were due by then, and have not been sent.
+    due: f64,
+    last_client: usize,
 }
 
 /// The results of `ClientPool::connect`.
@@ -88,7 +98,25 @@ impl ClientPool {
         let opened = locals.clone().into_iter();
         let open = move || opened.map(UdpSocket::open).collect::<std::result::Result<_, _>>();
         let driver = Driver::new(namespace.within(open)?.context("the clients' sockets")?)?;
-        Ok(ClientPool { credentials, locals, first_number: 0, driver, segments: Vec::new() })
+        Ok(ClientPool { credentials, locals, first_number: 0, driver, segments: Vec::new(), checks: None })
+    }
+
+    /// From now on, `send_checks` sends a liveness check of each client in each `interval`.
+    pub(crate) fn check_every(&mut self, interval: Duration) {
+        self.checks = Some(Checks { interval, counted_until: Instant::now(), due: 0.0, last_client: 0 });
+    }
+
+    /// Sends the checks that are due. Call it at every poll: the responses to a large burst overflow the clients' one socket.
+    pub(crate) fn send_checks(&mut self) {
+        let (Some(checks), count) = (&mut self.checks, self.segments.len()) else { return };
+        let now = Instant::now();
+        let elapsed = now - std::mem::replace(&mut checks.counted_until, now);
+        checks.due += elapsed.div_duration_f64(checks.interval) * count as f64;
+        while checks.due >= 1.0 && count > 0 {
+            checks.due -= 1.0;
+            checks.last_client = (checks.last_client + 1) % count;
+            self.driver.command(checks.last_client, ClientCommand::Liveness);
+        }
     }
 
     /// Connects `count` more clients, `concurrency` at a time. Returns when all are established.
@@ -108,6 +136,7 @@ impl ClientPool {
                 break;
             }
             ensure!(progress.elapsed() < STALL_TIMEOUT, "set-ups stalled at {} tunnels", self.segments.len());
+            self.send_checks();
             for ClientEvent { client, at, event } in self.driver.poll(Some(TICK_MS), |_| {})? {
                 let Some((since, took @ None)) = client.checked_sub(first).map(|new| &mut times[new]) else {
                     continue;

@@ -154,7 +154,7 @@ impl Clients {
 
     /// Waits up to `timeout_ms` for packets, and handles them and the timers that are due.
     pub(super) fn poll(&mut self, timeout_ms: u32) -> Result {
-        self.send_checks();
+        self.pool.send_checks();
         let until_probes = self.send_probes();
         self.pool.driver.poll(Some(timeout_ms.min(until_probes)), |inbound| {
             if let Inbound::Inner(at, packet) = inbound

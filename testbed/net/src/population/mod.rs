@@ -8,7 +8,6 @@ use std::net::Ipv4Addr;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use ipsec::client::ClientCommand;
 use testbed_support::netns::{Netns, Repeater};
 use testbed_support::outcome::{Context, Result};
 
@@ -31,14 +30,8 @@ impl Population {
     /// Starts the thread in `namespace`, without clients.
     pub fn start(namespace: &Netns) -> Result<Population> {
         let pool = ClientPool::open(namespace)?;
-        let mut clients = Clients {
-            pool,
-            last_reply: Vec::new(),
-            destinations: Vec::new(),
-            replies: 0,
-            watch: None,
-            checks: None,
-        };
+        let mut clients =
+            Clients { pool, last_reply: Vec::new(), destinations: Vec::new(), replies: 0, watch: None };
         let (jobs, queue) = mpsc::channel::<Job>();
         let _thread = Repeater::start(namespace, move || match queue.try_recv() {
             Ok(job) => job(&mut clients),
@@ -69,14 +62,6 @@ pub struct Clients {
     /// The number of echo replies so far.
     replies: u64,
     watch: Option<Watch>,
-    checks: Option<Checks>,
-}
-
-/// The liveness checks that the clients send in turn.
-struct Checks {
-    began: Instant,
-    interval: Duration,
-    sent: usize,
 }
 
 impl Clients {
@@ -87,15 +72,7 @@ impl Clients {
 
     /// From now on, each client sends a liveness check in each `interval`. The checks are spread evenly.
     pub fn check_every(&mut self, interval: Duration) {
-        self.checks = Some(Checks { began: Instant::now(), interval, sent: 0 });
-    }
-
-    fn send_checks(&mut self) {
-        let (Some(checks), count) = (&mut self.checks, self.last_reply.len()) else { return };
-        let due = (checks.began.elapsed().div_duration_f64(checks.interval) * count as f64) as usize;
-        for number in std::mem::replace(&mut checks.sent, due)..due {
-            self.pool.driver.command(number % count, ClientCommand::Liveness);
-        }
+        self.pool.check_every(interval);
     }
 
     /// Numbers the identities of the clients from `first`.
