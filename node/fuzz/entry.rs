@@ -21,7 +21,7 @@ use prost::Message;
 use crate::cluster::stats;
 use crate::failover::probe::Probe;
 use crate::failover::replay_checkpoint;
-use crate::failover::replay_checkpoint::mirrored;
+use crate::failover::replay_checkpoint::wire::Format;
 use crate::proto::FenceRequest;
 use crate::revocation::ldap;
 use crate::segment::accounting::AccountingUpdate;
@@ -159,8 +159,10 @@ pub fn mesh(data: &[u8]) {
             }
         }
         1 => {
-            let marks: Vec<_> = mirrored::decode(text).collect();
-            assert_eq!(mirrored::encode(&marks), text[..text.len() - text.len() % mirrored::CHECKPOINT_LEN]);
+            for format in Format::ALL {
+                let marks: Vec<_> = format.decode(text).collect();
+                assert_eq!(format.encode(&marks), text[..text.len() - text.len() % format.checkpoint_len()]);
+            }
         }
         _ => {
             let Some(header) = Header::parse(text) else { return };
@@ -218,7 +220,7 @@ fn migrated_part(part: Part) {
 /// Parses the replay checkpoint file, which has no checksum.
 pub fn marks(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    let _ = text.lines().filter_map(replay_checkpoint::file::parse).count();
+    replay_checkpoint::file::parse(text);
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use raft::state::{Cause, NodeId, VotersAt};
 
 use crate::failover::fencing::{FenceTarget, ProbeClaim};
 use crate::failover::probe::Probe;
-use crate::failover::replay_checkpoint::mirrored;
+use crate::failover::replay_checkpoint::wire::Format;
 use crate::proto::FenceRequest;
 use crate::segment::half_open_sync;
 use crate::segment::migration::wire::{MigrateRequest, Part};
@@ -57,7 +57,9 @@ fn mesh() -> Vec<Vec<u8>> {
         report: None,
     }
     .encode();
-    let marks = mirrored::encode(&[(ChildSpi(0x0700_0001), EspSeq(9)), (ChildSpi(0x0700_0002), EspSeq(1))]);
+    let marks = [(0x0700_0001, 9), (0x0700_0002, 1)]
+        .map(|(spi, edge)| ipsec::esp::Checkpoint::of_any_generation(ChildSpi(spi), EspSeq(edge)));
+    let marks = Format::Bare.encode(&marks);
     let header = |payload: RelayPayload, content: &[u8]| {
         let header = Header { payload, hops: HOPS_MAX, tos: 0, segment: Segment(7), epoch: Epoch(3) };
         let mut octets = vec![0; header.emitted_len()];

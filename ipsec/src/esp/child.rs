@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use crypto::cipher::{OpenKey, Protection, SealKey};
 
 use super::block::SeqAllocator;
+use super::checkpoint::Generation;
 use super::claim::Claim;
 use super::denied::Denied;
 use super::lifetime::{Age, Limits};
@@ -49,7 +50,7 @@ pub struct ChildStats {
 }
 
 /// The Child SAs whose `edge` has advanced since `ChildStats::take_edge` was last called, each listed once.
-pub type AdvancedEdges = Vec<(ChildSpi, Arc<ChildStats>)>;
+pub type AdvancedEdges = Vec<(ChildSpi, Generation, Arc<ChildStats>)>;
 
 /// The state of a Child SA that a planned migration transfers (CL-13): the exact replay window and the counters.
 /// Outbound sequence numbers are not included, because the new epoch gets its own block.
@@ -278,7 +279,7 @@ impl Child {
     pub(super) fn publish_edge(&self, advanced: &mut AdvancedEdges) {
         self.stats.edge.store(self.window.edge().0, Relaxed);
         if !self.stats.listed.swap(true, AcqRel) {
-            advanced.push((self.spi_in, self.stats.clone()));
+            advanced.push((self.spi_in, Generation::of(&self.installed.child), self.stats.clone()));
         }
     }
 

@@ -10,7 +10,7 @@
 //! | `table` | the installed Child SAs, and which of them may send |
 //! | `child` | one Child SA |
 //! | `inbound`, `outbound` | batch processing in each direction |
-//! | `replay` | the anti-replay window |
+//! | `replay`, `checkpoint` | the anti-replay window, and the copies of its edge |
 //! | `block` | the sequence numbers that may be sent |
 //! | `claim` | the sequence numbers that may be accepted with `replay = "strict"` |
 //! | `pace` | when to request the next block or claim |
@@ -42,6 +42,7 @@ pub mod tunnel;
 mod unknown_spis;
 
 mod access;
+mod checkpoint;
 mod child;
 mod claim;
 mod denied;
@@ -64,6 +65,7 @@ mod samples;
 #[cfg(test)]
 mod tests;
 
+pub use checkpoint::{Checkpoint, Generation};
 pub use child::{AdvancedEdges, Child, ChildStats, MigratedChild};
 pub use denied::Denied;
 pub use drops::{DropReason, Drops};

@@ -30,7 +30,7 @@ use super::replay::WindowState;
 use super::selection::{Selection, Sources};
 use super::selectors::Selectors;
 use super::unknown_spis::UnknownSpis;
-use super::{DropReason, Drops, Flow, FragmentTracker, GroupCounters, Prefix};
+use super::{Checkpoint, DropReason, Drops, Flow, FragmentTracker, Generation, GroupCounters, Prefix};
 use crate::peer_address::Following;
 use crate::policy::Sizing;
 use crate::policy::access::Permit;
@@ -373,9 +373,14 @@ impl Table {
         Ok(())
     }
 
-    /// Marks everything up to `edge` as received, from a replay checkpoint of the previous owner.
-    pub fn raise_edge(&mut self, spi_in: ChildSpi, edge: EspSeq) -> Result<(), TableError> {
-        let child = self.child_mut(spi_in).ok_or(TableError::Unknown)?;
+    /// Applies a replay checkpoint of the previous owner.
+    pub fn raise_edge(
+        &mut self,
+        Checkpoint { child, generation, edge }: Checkpoint,
+    ) -> Result<(), TableError> {
+        let child =
+            self.child_mut(child).filter(|it| generation.matches(Generation::of(&it.installed.child)));
+        let child = child.ok_or(TableError::Unknown)?;
         child.window.raise(edge);
         child.stats.edge.fetch_max(edge.0, Relaxed);
         Ok(())

@@ -85,8 +85,8 @@ impl<C: Clock> WorkerCore<C> {
             }
             WorkerCommand::Grant { child, .. }
             | WorkerCommand::Remove { child }
-            | WorkerCommand::Confirm { child }
-            | WorkerCommand::RaiseEdge { child, .. } => self.install_child(*child, now),
+            | WorkerCommand::Confirm { child } => self.install_child(*child, now),
+            WorkerCommand::RaiseEdge(checkpoint) => self.install_child(checkpoint.child, now),
             WorkerCommand::Inject(injection) => self.install_child(injection.child, now),
             WorkerCommand::Moved { ike, .. } | WorkerCommand::PathMtu { ike, .. } => {
                 self.install_ike(*ike, now)

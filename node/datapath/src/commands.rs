@@ -60,7 +60,7 @@ impl<C: Clock> WorkerCore<C> {
             }
             WorkerCommand::Moved { ike, path } => self.table.set_ike_path(ike, path),
             WorkerCommand::Confirm { child } => self.table.confirm(child)?,
-            WorkerCommand::RaiseEdge { child, edge } => self.table.raise_edge(child, edge)?,
+            WorkerCommand::RaiseEdge(checkpoint) => self.table.raise_edge(checkpoint)?,
             WorkerCommand::PathMtu { ike, octets } => self.update_path_mtu(ike, octets, now),
             WorkerCommand::DeviceMtu(mtu) => self.table.set_device_mtu(mtu),
             WorkerCommand::Send(datagrams) => {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 
 use futures_util::future::select_all;
-use ipsec::esp::ChildStats;
+use ipsec::esp::{Checkpoint, ChildStats};
 use ipsec::types::{ChildSpi, EspSeq, Segment};
 use node_io::clock::{Clock, SystemClock};
 use node_io::{Inside, Poller, Waker, worker_of};
@@ -220,9 +220,11 @@ impl DatapathHandle {
     }
 
     /// Returns the right edges of the anti-replay windows that have advanced since the last call.
-    pub fn take_advanced_edges(&self) -> Vec<(ChildSpi, EspSeq)> {
+    pub fn take_advanced_edges(&self) -> Vec<Checkpoint> {
         let advanced = self.counters().flat_map(|counters| counters.edges.take());
-        advanced.map(|(child, stats)| (child, stats.take_edge())).collect()
+        advanced
+            .map(|(child, generation, stats)| Checkpoint { child, generation, edge: stats.take_edge() })
+            .collect()
     }
 
     /// Waits until an anti-replay window advances. Returns at once if one has advanced since the last wait.

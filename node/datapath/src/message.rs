@@ -4,9 +4,9 @@ use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 
 use ipsec::datagram::Datagram;
-use ipsec::esp::{Event, Install, MigratedChild};
+use ipsec::esp::{Checkpoint, Event, Install, MigratedChild};
 use ipsec::record::{Block, Path};
-use ipsec::types::{ChildSpi, Epoch, EspSeq, Segment, Spi};
+use ipsec::types::{ChildSpi, Epoch, Segment, Spi};
 use raft_state::NodeId;
 use tokio::sync::oneshot;
 
@@ -40,8 +40,8 @@ pub enum WorkerCommand {
     Moved { ike: Spi, path: Path },
     /// Allow sending on a Child SA that the peer is known to use, although nothing has been received on it yet.
     Confirm { child: ChildSpi },
-    /// Treat all sequence numbers up to `edge`, the previous owner's replay checkpoint, as received.
-    RaiseEdge { child: ChildSpi, edge: EspSeq },
+    /// Apply a replay checkpoint of the previous owner.
+    RaiseEdge(Checkpoint),
     /// Lower the path MTU to a peer, including outer headers.
     PathMtu { ike: Spi, octets: usize },
     /// Set the MTU of the TUN device, in bytes.

@@ -484,7 +484,7 @@ fn no_packet_is_sent_without_lease() {
 fn late_replay_checkpoint_is_applied() {
     let mut env = TestWorker::serving(1_000);
     let packets: Vec<_> = (0..3).map(|n| env.client_seals(&upstream(100 + n))).collect();
-    env.execute(vec![WorkerCommand::RaiseEdge { child: OURS, edge: EspSeq(2) }]);
+    env.execute(vec![WorkerCommand::RaiseEdge(ipsec::esp::Checkpoint::of_any_generation(OURS, EspSeq(2)))]);
     for packet in &packets {
         env.nat_t.deliver(peer(), packet);
     }

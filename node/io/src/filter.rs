@@ -110,8 +110,13 @@ impl Steering {
     }
 
     /// Steers a datagram that starts with one of the words in `known` to the first socket or, if its octet at `kind_at` is
-    /// at least `first_kind`, to one of the next `others` by the following octet. All other datagrams go to a last socket.
-    pub fn by_kind(kind_at: u32, first_kind: u8, others: usize, known: &[u32]) -> Steering {
+    /// one of `kinds`, to one of the next `others` by the following octet. All other datagrams go to a last socket.
+    pub fn by_kind(
+        kind_at: u32,
+        kinds: std::ops::RangeInclusive<u8>,
+        others: usize,
+        known: &[u32],
+    ) -> Steering {
         let (mut code, last) = (Program::default(), 1 + others as u32);
         // A load beyond the end of a datagram would select the first socket.
         code.op(LOAD_LENGTH, 0);
@@ -125,8 +130,9 @@ impl Steering {
         code.op(RETURN, last);
         found.into_iter().for_each(|jump| code.resolve(jump));
         code.op(LOAD_BYTE, kind_at);
-        let matches = code.branch(JUMP_AT_LEAST, first_kind.into(), |code| code.op(RETURN, 0));
-        code.resolve(matches);
+        let matches: Vec<_> = kinds.map(|kind| code.branch(JUMP_EQUAL, kind.into(), |_| {})).collect();
+        code.op(RETURN, 0);
+        matches.into_iter().for_each(|jump| code.resolve(jump));
         code.op(LOAD_BYTE, kind_at + 1);
         code.op(MODULO, others as u32);
         code.op(ADD, 1);

@@ -19,7 +19,7 @@ use ipsec::policy::Identity;
 use ipsec::record::{
     AuthLifetime, Change, ChildRecord, Claimed, CloseReason, IkeRecord, Purpose, Refusal, Step,
 };
-use ipsec::types::{ChildSpi, EspSeq, Millis, Revision, Segment, Spi};
+use ipsec::types::{ChildSpi, EspSeq, Revision, Segment, Spi};
 
 use super::certificates::{IssuedCertificate, presented};
 use super::index::Index;
@@ -56,7 +56,6 @@ pub struct Sas {
     counts: OrdMap<Segment, SaCount>,
     pub(super) connections: ConnectionCounts,
     logins: LoginCounts,
-    newest_child: Millis,
 }
 
 /// The number of SAs in a set of segments.
@@ -205,12 +204,6 @@ impl Sas {
         ChildSet(self.children.clone())
     }
 
-    /// Returns an upper bound of every Child SA's `established_at`. It is not part of a snapshot and may differ between
-    /// nodes, so no command may depend on it.
-    pub fn newest_child(&self) -> Millis {
-        self.newest_child
-    }
-
     pub fn find_child(&self, spi_in: ChildSpi) -> Option<(&Arc<IkeRecord>, &ChildRecord)> {
         let record = self.get(self.ike_of(spi_in)?)?;
         record.child(spi_in).map(|child| (record, child))
@@ -241,9 +234,6 @@ impl Sas {
         let count = self.counts.entry(record.spi.segment()).or_default();
         count.ike += 1;
         count.children += record.children.len() as u64;
-        for child in &record.children {
-            self.newest_child = self.newest_child.max(child.established_at);
-        }
     }
 
     fn count_removed(&mut self, record: &IkeRecord) {

@@ -137,11 +137,18 @@ fn inherited_edge_is_published_in_stats() {
     let stats: Arc<ChildStats> = Arc::default();
     let mut next = Endpoint::new(path());
     let replay = Replay::After(EspSeq(70));
-    let install = Install { replay, stats: stats.clone(), ..install(child(gcm(), 5), path()) };
+    const ESTABLISHED_S: u32 = 1_700_000_000;
+    let mut install = Install { replay, stats: stats.clone(), ..install(child(gcm(), 5), path()) };
+    install.child.established_at = Millis(u64::from(ESTABLISHED_S) * 1_000);
     next.table.install(install, &mut SeededRng::new(1)).unwrap();
     assert_eq!(stats.edge.load(Relaxed), 70);
-    next.table.raise_edge(OURS, EspSeq(90)).unwrap();
-    next.table.raise_edge(OURS, EspSeq(80)).unwrap();
+    let own = crate::esp::Generation(ESTABLISHED_S);
+    let mut raise = |generation, edge| {
+        next.table.raise_edge(crate::esp::Checkpoint { child: OURS, generation, edge: EspSeq(edge) })
+    };
+    raise(own, 90).unwrap();
+    raise(own, 80).unwrap();
+    assert!(raise(crate::esp::Generation(own.0 - 1), 99).is_err(), "an earlier Child SA with this SPI");
     assert_eq!((stats.edge.load(Relaxed), next.table.find(OURS).unwrap().edge()), (90, EspSeq(90)));
 }
 

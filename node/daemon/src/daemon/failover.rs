@@ -154,7 +154,6 @@ pub async fn start(
             worker,
             mesh.clone(),
             ctx.monitor.clone(),
-            ctx.cluster_clock.clone(),
         );
         node.spawn("checkpoint-sync", checkpoints);
     }

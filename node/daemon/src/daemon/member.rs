@@ -97,11 +97,6 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     if *node.evacuated.borrow() {
         carrier::replicate_cut_off(&cluster, true).await;
     }
-    // With the incarnation, this node has applied every Child SA that its previous process knew.
-    let (checkpoints, state) = (ctx.checkpoints.clone(), cluster.state());
-    raft::blocking::run_blocking(move || checkpoints.remove_outdated(&state))
-        .await
-        .map_err(|error| UserError::failed("cannot check the replay checkpoints").why(error.to_string()))?;
     // A joining node knows all members only now. It gets no segment before it has started.
     let exchange = async { node.settings.exchange(&cluster.state(), &ctx.rpc, |_| true).await };
     // The others can commit the incarnation alone. With a stalled disk, this node must not attract segments.
@@ -136,12 +131,7 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     node.spawn("time-sync", time_sync);
     if !is_witness {
         node.spawn("throttle-sync", throttle_sync::run(ctx.clone()));
-        let writer = ctx.checkpoints.clone().run_writer(
-            ctx.worker.clone(),
-            cluster.clone(),
-            ctx.cluster_clock.clone(),
-        );
-        node.spawn("checkpoint-writer", writer);
+        node.spawn("checkpoint-writer", ctx.checkpoints.clone().run_writer(ctx.worker.clone()));
     }
     let clock = ctx.cluster_clock.clone();
     node.spawn("rotation", cluster.follow_rotation(Box::new(move || clock.utc())));

@@ -7,7 +7,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use ipsec::esp::Replay;
+use ipsec::esp::{Generation, Replay};
 use ipsec::policy::Gateway;
 use ipsec::record::{ChildRecord, Guard, IkeRecord};
 use ipsec::types::{ChildSpi, EspSeq, Millis, Spi};
@@ -88,7 +88,9 @@ impl Inherited {
             return Replay::Exact(carried.window.clone());
         }
         let floor = child.claimed.map(|claimed| claimed.floor);
-        Replay::After(floor.or_else(|| self.checkpoints.last(child.spi_in)).unwrap_or(EspSeq(0)))
+        Replay::After(
+            floor.or_else(|| self.checkpoints.last(child.spi_in, Generation::of(child))).unwrap_or(EspSeq(0)),
+        )
     }
 }
 

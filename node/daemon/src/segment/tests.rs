@@ -220,10 +220,14 @@ async fn checkpoints_of_deleted_and_unknown_child_sas_are_cleaned() {
     let dir = tempfile::tempdir().unwrap();
     let checkpoints = crate::failover::replay_checkpoint::ReplayCheckpoints::open(dir.path());
     let children = [established().children[0].spi_in, ChildSpi((7 << 24) | 0x999)];
-    checkpoints.raise(children.map(|child| (child, ipsec::types::EspSeq(5))).into_iter());
+    checkpoints.raise(
+        children
+            .map(|child| ipsec::esp::Checkpoint::of_any_generation(child, ipsec::types::EspSeq(5)))
+            .into_iter(),
+    );
     let kept = |state: &State| {
         checkpoints.clean(state);
-        children.map(|child| checkpoints.last(child).is_some())
+        children.map(|child| checkpoints.last(child, ipsec::esp::Generation::ANY).is_some())
     };
     assert_eq!(kept(&state), [true, false]);
     let steps = vec![Step::Remove { why: CloseReason::PeerDeleted }];

@@ -124,7 +124,7 @@ fn planned_move_includes_sas_of_the_backlog() {
 fn advanced_window_is_listed_once_until_it_is_read() {
     let mut env = TestWorker::serving(100);
     let take = |env: &TestWorker| -> Vec<_> {
-        env.counters.edges.take().into_iter().map(|(child, stats)| (child, stats.take_edge())).collect()
+        env.counters.edges.take().into_iter().map(|(child, _, stats)| (child, stats.take_edge())).collect()
     };
     assert_eq!(take(&env), []);
     for edge in [2, 4] {

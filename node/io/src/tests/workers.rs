@@ -72,12 +72,12 @@ in_namespace! { a_device_with_several_queues_is_exclusive {
 #[test]
 fn unknown_sessions_reach_only_the_last_socket_of_the_cluster_port() {
     use crate::{Outside, RecvBatch, Steering, UdpSocket};
-    let steering = |known: &[u32]| Steering::by_kind(8, 0x80, 1, known);
+    let steering = |known: &[u32]| Steering::by_kind(8, 0x7f..=0x80, 1, known);
     let mut group = UdpSocket::open_group(([127, 0, 0, 1], 0).into(), 3, &steering(&[])).unwrap();
-    group[2].steer(&steering(&[5, 0x0707_0707, 0x8080_8080])).unwrap();
+    group[2].steer(&steering(&[5, 0x0707_0707, 0x8080_8080, 0x8282_8282])).unwrap();
     let (sender, to) = (std::net::UdpSocket::bind("127.0.0.1:0").unwrap(), group[0].local().unwrap());
     for (datagram, expected) in
-        [(&[7; 40][..], 0), (&[0x80; 40], 1), (&[6; 40], 2), (&[0x81; 40], 2), (&[7; 9], 2)]
+        [(&[7; 40][..], 0), (&[0x80; 40], 1), (&[0x82; 40], 0), (&[6; 40], 2), (&[0x81; 40], 2), (&[7; 9], 2)]
     {
         sender.send_to(datagram, to).unwrap();
         let mut has_received = |at: &usize| group[*at].receive(&mut RecvBatch::new()).unwrap() > 0;

@@ -25,15 +25,15 @@ use ipsec::esp::replay::Window;
 use ipsec::types::EspSeq;
 
 use super::MeshDrop;
-use super::frame::{Kind, Outgoing, session_of};
+use super::frame::{Outgoing, session_of};
 use super::peers::KeySource;
 
 /// The offset of the kind. The index of the sending worker follows it.
 pub const KIND_AT: usize = 8;
 
-/// The kinds of a bundle continue the numbering of `Kind`.
-pub const ENCRYPTED: u8 = Kind::ALL.len() as u8;
-const CLEAR: u8 = ENCRYPTED + 1;
+/// The kinds of a bundle share the numbering of `Kind`.
+pub const ENCRYPTED: u8 = 4;
+pub const CLEAR: u8 = 5;
 
 const HEADER: usize = 13;
 const NUMBER: usize = 8;

@@ -28,23 +28,29 @@ pub const TAILROOM: usize = OVERHEAD - HEADROOM;
 pub const OVERHEAD: usize = HEADER + SHARED_OVERHEAD;
 const _: () = assert!(OVERHEAD == node_datapath::relay::frame::MESH_OVERHEAD);
 
-/// The kind of a frame's payload.
+/// The kind of a frame's payload. The numbers 4 and 5 are those of a `bundle`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
     Probe,
     Answer,
-    /// Replay checkpoints, for the standby.
-    Checkpoints,
+    /// Replay checkpoints without their generations, from or to a release before cluster version 6.
+    BareCheckpoints,
     /// One relay frame, for a node that does not receive bundles.
     Packet,
+    /// Replay checkpoints, for the standby.
+    Checkpoints = 6,
 }
 
 impl Kind {
-    pub const ALL: [Kind; 4] = [Kind::Probe, Kind::Answer, Kind::Checkpoints, Kind::Packet];
+    pub const ALL: [Kind; 5] =
+        [Kind::Probe, Kind::Answer, Kind::BareCheckpoints, Kind::Packet, Kind::Checkpoints];
+
+    /// The length of an array that is indexed by the kind.
+    pub(super) const SLOTS: usize = Kind::Checkpoints as usize + 1;
 
     fn from_octet(octet: u8) -> Option<Kind> {
-        Kind::ALL.get(usize::from(octet)).copied()
+        Kind::ALL.into_iter().find(|kind| *kind as u8 == octet)
     }
 }
 
@@ -154,7 +160,7 @@ mod tests {
             assert!(incoming.open(&mut vec![0; len]).is_err(), "{len}");
         }
         let mut invalid = frame(b"");
-        invalid[SESSION] = Kind::ALL.len() as u8;
+        invalid[SESSION] = Kind::SLOTS as u8;
         assert_eq!(incoming.open(&mut invalid), Err(MeshDrop::Malformed));
         assert_eq!(session_of(&[0; 7]), None);
     }
@@ -167,6 +173,6 @@ mod tests {
         let mut old = golden::same("mesh/frame.v1.bin", &sealed);
         let (kind, text) = Incoming::new(NodeId(2), &secret).open(&mut old).unwrap();
         assert_eq!((kind, &old[text]), (Kind::Packet, &b"inner packet"[..]));
-        assert_eq!(Kind::ALL.map(|kind| kind as u8), [0, 1, 2, 3], "numbers on the wire");
+        assert_eq!(Kind::ALL.map(|kind| kind as u8), [0, 1, 2, 3, 6], "numbers on the wire");
     }
 }

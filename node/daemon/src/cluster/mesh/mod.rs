@@ -95,7 +95,7 @@ struct MeshHandle {
 #[derive(Default)]
 struct MeshState {
     peers: ArcSwap<BTreeMap<NodeId, Arc<Peer>>>,
-    sinks: [Mutex<Option<Box<Sink>>>; Kind::ALL.len()],
+    sinks: [Mutex<Option<Box<Sink>>>; Kind::SLOTS],
     dropped: [AtomicU64; MeshDrop::ALL.len()],
     /// One for each local address.
     senders: Vec<Arc<dyn MeshSender>>,

@@ -136,7 +136,7 @@ pub struct MeshLoop {
     incoming: HashMap<u64, Incoming>,
     /// The sessions that the kernel steers to the main sockets.
     steered: Vec<u64>,
-    frames: [Vec<Frame>; Kind::ALL.len()],
+    frames: [Vec<Frame>; Kind::SLOTS],
     next_round: Millis,
     next_offer: Millis,
     rounds: u64,

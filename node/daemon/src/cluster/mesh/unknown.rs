@@ -44,5 +44,5 @@ impl UnknownSessions {
 /// Returns the steering among the mesh thread's main socket, those of `workers` workers, and that for unknown sessions.
 pub(super) fn steering(workers: usize, sessions: &[u64]) -> Steering {
     let first_words: Vec<u32> = sessions.iter().map(|id| (id >> 32) as u32).collect();
-    Steering::by_kind(bundle::KIND_AT as u32, bundle::ENCRYPTED, workers, &first_words)
+    Steering::by_kind(bundle::KIND_AT as u32, bundle::ENCRYPTED..=bundle::CLEAR, workers, &first_words)
 }

@@ -16,16 +16,14 @@
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use ipsec::types::{ChildSpi, EspSeq};
 use node_datapath::{DatapathHandle, WeakDatapathHandle, WorkerCommand};
 use node_io::clock::thread_time;
 use raft::Cluster;
 
 use super::ReplayCheckpoints;
-use super::absence::Absence;
 use super::schedule::{BROADCAST_INTERVAL, Placement, Recipient, Schedule};
-use crate::cluster::mesh::{Frame, Kind, Mesh};
-use crate::cluster::time::ClusterClock;
+use super::wire::Format;
+use crate::cluster::mesh::{Frame, Mesh};
 use crate::failover::monitor::PeerMonitor;
 
 /// Interval at which changes are sent to the standbys.
@@ -38,12 +36,6 @@ const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Interval at which the checkpoints of deleted Child SAs are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Encoded length of a checkpoint: SPI and sequence number.
-pub(crate) const CHECKPOINT_LEN: usize = 12;
-
-/// Maximum checkpoints per datagram, small enough for any path MTU.
-const CHECKPOINTS_MAX: usize = 96;
-
 /// Sends checkpoints to the other nodes. Never returns.
 pub async fn send(
     checkpoints: ReplayCheckpoints,
@@ -51,22 +43,17 @@ pub async fn send(
     worker: DatapathHandle,
     mesh: Mesh,
     peer_monitor: PeerMonitor,
-    clock: ClusterClock,
 ) {
-    receive(&checkpoints, &mesh, worker.downgrade());
+    for format in Format::ALL {
+        receive(format, &checkpoints, &mesh, worker.downgrade());
+    }
     let me = cluster.node();
     let (mut schedule, mut changed) = (Schedule::new(me, Instant::now()), peer_monitor.subscribe());
     let (mut placed, mut cleaned) = (Weak::new(), Instant::now());
-    let mut absence = Absence::new(checkpoints.clone(), cluster.clone(), Instant::now(), clock.utc());
     loop {
         let mut applied = cluster.applied();
         // A round never awaits, so it runs on one thread and its CPU time can be measured.
         let (started, now, state) = (thread_time(), Instant::now(), cluster.state());
-        if absence.update(peer_monitor.is_isolated(), now, clock.utc()) {
-            // A new schedule sends everything, also to the owners.
-            schedule = Schedule::new(me, now);
-            placed = Weak::new();
-        }
         let others = state.members().gateways().filter(|member| member.id != me).map(|member| {
             let (incarnation, reconnects) = (member.incarnation, peer_monitor.reconnects(member.id));
             (member.id, Recipient { incarnation, reconnects })
@@ -83,13 +70,13 @@ pub async fn send(
             }
         }
         checkpoints.collect(&worker);
-        let mut outbox = schedule.round(&checkpoints, now);
-        absence.withhold(&mut outbox);
+        let outbox = schedule.round(&checkpoints, now);
         let is_idle = outbox.is_empty() && !schedule.has_queued();
         for (node, checkpoints) in outbox {
-            for part in checkpoints.chunks(CHECKPOINTS_MAX) {
+            let Some(format) = state.members().get(node).map(Format::accepted_by) else { continue };
+            for part in checkpoints.chunks(format.capacity()) {
                 // If the peer is unreachable, the drop is counted and the checkpoints are resent when it reconnects.
-                mesh.send(node, Kind::Checkpoints, &encode(part));
+                mesh.send(node, format.kind(), &format.encode(part));
             }
         }
         if now >= cleaned + CLEANUP_INTERVAL {
@@ -120,68 +107,18 @@ pub async fn send(
 
 /// Registers the receiver of checkpoints. They also advance the windows of installed Child SAs, because a checkpoint
 /// may be in flight during a takeover.
-fn receive(checkpoints: &ReplayCheckpoints, mesh: &Mesh, worker: WeakDatapathHandle) {
+fn receive(format: Format, checkpoints: &ReplayCheckpoints, mesh: &Mesh, worker: WeakDatapathHandle) {
     let checkpoints = checkpoints.clone();
-    mesh.set_sink(Kind::Checkpoints, move |frames: &[Frame], arena: &mut [u8]| {
+    mesh.set_sink(format.kind(), move |frames: &[Frame], arena: &mut [u8]| {
         let worker = worker.upgrade();
         for frame in frames {
             let text = &arena[frame.text.clone()];
-            checkpoints.raise(decode(text));
-            for (child, edge) in decode(text) {
-                if let Some(worker) = worker.as_ref().filter(|worker| worker.is_behind(child, edge)) {
-                    // If the queue is full, a later round repeats the checkpoint.
-                    worker.try_send(child.segment(), vec![WorkerCommand::RaiseEdge { child, edge }]);
-                }
+            checkpoints.raise(format.decode(text));
+            let Some(worker) = &worker else { continue };
+            for checkpoint in format.decode(text).filter(|it| worker.is_behind(it.child, it.edge)) {
+                // If the queue is full, a later round repeats the checkpoint.
+                worker.try_send(checkpoint.child.segment(), vec![WorkerCommand::RaiseEdge(checkpoint)]);
             }
         }
     });
-}
-
-pub(crate) fn encode(checkpoints: &[(ChildSpi, EspSeq)]) -> Vec<u8> {
-    let mut octets = Vec::with_capacity(checkpoints.len() * CHECKPOINT_LEN);
-    for (child, edge) in checkpoints {
-        octets.extend_from_slice(&child.0.to_be_bytes());
-        octets.extend_from_slice(&edge.0.to_be_bytes());
-    }
-    octets
-}
-
-/// Decodes checkpoints, ignoring a truncated one at the end.
-pub(crate) fn decode(octets: &[u8]) -> impl Iterator<Item = (ChildSpi, EspSeq)> {
-    let (checkpoints, _) = octets.as_chunks::<CHECKPOINT_LEN>();
-    checkpoints.iter().filter_map(|checkpoint| {
-        let (child, edge) = checkpoint.split_first_chunk::<4>()?;
-        let edge = u64::from_be_bytes(edge.try_into().ok()?);
-        Some((ChildSpi(u32::from_be_bytes(*child)), EspSeq(edge)))
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::golden;
-
-    const A: ChildSpi = ChildSpi(0x0700_0001);
-    const B: ChildSpi = ChildSpi(0x0700_0002);
-
-    #[test]
-    fn checkpoints_round_trip_and_never_decrease() {
-        let dir = tempfile::tempdir().unwrap();
-        let checkpoints = ReplayCheckpoints::open(dir.path());
-        let sent = [(A, EspSeq(1 << 40)), (B, EspSeq(7))];
-        let mut octets = encode(&sent);
-        octets.extend([1, 2, 3]);
-        checkpoints.raise(decode(&octets));
-        checkpoints.raise(decode(&encode(&[(A, EspSeq(3)), (B, EspSeq(8))])));
-        assert_eq!((checkpoints.last(A), checkpoints.last(B)), (Some(EspSeq(1 << 40)), Some(EspSeq(8))));
-        checkpoints.forget(A);
-        assert_eq!((checkpoints.last(A), checkpoints.last(B)), (None, Some(EspSeq(8))));
-    }
-
-    #[test]
-    fn golden_marks() {
-        let checkpoints = [(A, EspSeq(1 << 40)), (B, EspSeq(7))];
-        let old = golden::same("mesh/marks.v1.bin", &encode(&checkpoints));
-        assert_eq!(decode(&old).collect::<Vec<_>>(), checkpoints);
-    }
 }

@@ -10,11 +10,11 @@
 //! A second copy of the file is stored beside the high-water mark, because a restored `data_dir` can have a complete
 //! log but older checkpoints.
 
-mod absence;
 pub(crate) mod file;
 pub mod mirrored;
 mod schedule;
 mod table;
+pub(crate) mod wire;
 
 use std::cell::LazyCell;
 use std::path::{Path, PathBuf};
@@ -22,14 +22,13 @@ use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use ipsec::types::{ChildSpi, EspSeq, Millis, Segment};
+use ipsec::esp::{Checkpoint, Generation};
+use ipsec::types::{ChildSpi, EspSeq, Segment};
 use node_datapath::DatapathHandle;
-use raft::Cluster;
 use raft::state::{ClusterId, NodeId, State};
 
 use self::file::Lines;
 use self::table::{RECEIVED, Reader, Table};
-use crate::cluster::time::ClusterClock;
 
 /// Interval between writes while there is traffic.
 pub const WRITE_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,11 +36,8 @@ pub const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// Name of the file in the data directory.
 const FILE: &str = "replay.marks";
 
-/// Datagrams of checkpoints that may be deferred. This holds every checkpoint of more than 300,000 Child SAs.
+/// Datagrams of checkpoints that may be deferred. This holds every checkpoint of almost 300,000 Child SAs.
 const DEFERRED_MAX: usize = 4_096;
-
-/// Allowance for the clock of an owner whose checkpoint arrives before this node has applied the Child SA.
-const CLOCK_MARGIN_MS: u64 = 60_000;
 
 #[derive(Clone, Debug)]
 pub struct ReplayCheckpoints {
@@ -49,9 +45,7 @@ pub struct ReplayCheckpoints {
     /// Path of the copy outside the data directory.
     copy: Option<Arc<PathBuf>>,
     known: Arc<Mutex<Table>>,
-    deferred: SyncSender<Vec<(ChildSpi, EspSeq)>>,
-    /// No loaded checkpoint belongs to a Child SA with a later `established_at`.
-    loaded_until: Millis,
+    deferred: SyncSender<Vec<Checkpoint>>,
 }
 
 impl ReplayCheckpoints {
@@ -71,39 +65,21 @@ impl ReplayCheckpoints {
         let (deferred, queue) = sync_channel(DEFERRED_MAX);
         let known = Arc::new(Mutex::new(Table::new(queue)));
         let path = Arc::new(data_dir.join(FILE));
-        let mut checkpoints =
-            ReplayCheckpoints { path: path.clone(), copy: None, known, deferred, loaded_until: Millis(0) };
+        let checkpoints = ReplayCheckpoints { path: path.clone(), copy: None, known, deferred };
         checkpoints.load(&path);
         checkpoints
     }
 
     /// Also stores the checkpoints of `node` in `mark_dir`, and starts from the higher values of the two files.
-    pub fn with_copy_in(mut self, mark_dir: &Path, cluster: ClusterId, node: NodeId) -> ReplayCheckpoints {
+    pub fn with_copy_in(self, mark_dir: &Path, cluster: ClusterId, node: NodeId) -> ReplayCheckpoints {
         let copy = mark_dir.join(format!("high-water-replay-{cluster}-{}", node.0));
         self.load(&copy);
         ReplayCheckpoints { copy: Some(Arc::new(copy)), ..self }
     }
 
-    /// Removes the loaded checkpoints of Child SAs that ended while this node was down. Such a checkpoint would block a
-    /// newer Child SA with the same SPI. Call it with a caught-up state, before checkpoints are used, sent or received.
-    pub fn remove_outdated(&self, state: &State) {
-        // A quick restart need not read any record.
-        if state.sas().newest_child() <= self.loaded_until {
-            return;
-        }
-        let mut table = self.lock();
-        for segment in Segment::all() {
-            for (spi, _) in table.of_segment(segment) {
-                if is_outdated(state, spi, self.loaded_until) {
-                    table.remove(spi);
-                }
-            }
-        }
-    }
-
     /// Returns the highest sequence number that any process or owner is known to have received on a Child SA.
-    pub fn last(&self, child: ChildSpi) -> Option<EspSeq> {
-        self.lock().get(child)
+    pub fn last(&self, child: ChildSpi, generation: Generation) -> Option<EspSeq> {
+        self.lock().get(child).filter(|it| it.generation.matches(generation)).map(|it| it.edge)
     }
 
     /// Returns whether any owner has received packets on a Child SA in the last seconds. Only a hint.
@@ -115,7 +91,7 @@ impl ReplayCheckpoints {
     ///
     /// The mesh thread calls this, and its lease would expire while it waits for a preempted holder of the lock. The
     /// checkpoints are then left to the next holder, which merges them before it reads.
-    pub fn raise(&self, received: impl Iterator<Item = (ChildSpi, EspSeq)>) {
+    pub fn raise(&self, received: impl Iterator<Item = Checkpoint>) {
         if let Ok(mut table) = self.known.try_lock() {
             table.raise(received, RECEIVED);
         } else if let Err(TrySendError::Full(received)) = self.deferred.try_send(received.collect()) {
@@ -125,7 +101,7 @@ impl ReplayCheckpoints {
 
     /// Returns this node's Child SAs that have received packets since the last call. Must be called periodically.
     pub fn take_active(&self) -> Vec<ChildSpi> {
-        self.lock().take_changed(Reader::Metering).into_iter().map(|(child, _)| child).collect()
+        self.lock().take_changed(Reader::Metering).into_iter().map(|it| it.child).collect()
     }
 
     pub fn forget(&self, child: ChildSpi) {
@@ -143,7 +119,7 @@ impl ReplayCheckpoints {
     }
 
     /// Writes the changed checkpoints periodically. An error is only logged, because checkpoints are best effort.
-    pub async fn run_writer(self, worker: DatapathHandle, cluster: Cluster, clock: ClusterClock) {
+    pub async fn run_writer(self, worker: DatapathHandle) {
         let mut ticker = crate::runtime::aligned_ticker(WRITE_INTERVAL);
         let (mut files, mut failing) = (self.writers(), false);
         loop {
@@ -152,10 +128,9 @@ impl ReplayCheckpoints {
             if !self.lock().has_unwritten() && files.iter().all(file::Writer::is_current) {
                 continue;
             }
-            let (checkpoints, cluster, utc) = (self.clone(), cluster.clone(), clock.utc());
-            let until = move || established_until(&cluster.state(), utc);
+            let checkpoints = self.clone();
             // Even a small write can block for as long as the disk stalls.
-            let write = move || (checkpoints.write(&mut files, until).err(), files);
+            let write = move || (checkpoints.write(&mut files).err(), files);
             let Ok((error, writers)) = raft::blocking::run_blocking(write).await else { return };
             files = writers;
             if !std::mem::replace(&mut failing, error.is_some())
@@ -174,13 +149,11 @@ impl ReplayCheckpoints {
         );
     }
 
-    fn load(&mut self, path: &Path) {
-        let (edges, until) = file::read(path);
-        self.loaded_until = self.loaded_until.max(until);
-        self.merge(edges.into_iter(), &[]);
+    fn load(&self, path: &Path) {
+        self.merge(file::read(path).into_values(), &[]);
     }
 
-    fn merge(&self, edges: impl Iterator<Item = (ChildSpi, EspSeq)>, readers: &[Reader]) {
+    fn merge(&self, edges: impl Iterator<Item = Checkpoint>, readers: &[Reader]) {
         self.lock().raise(edges, readers);
     }
 
@@ -189,19 +162,13 @@ impl ReplayCheckpoints {
     }
 
     /// Brings the files up to date. A failure of one does not keep the other from being written.
-    /// Calls `until` after reading the checkpoints, so that it covers all their Child SAs.
-    fn write(
-        &self,
-        files: &mut [file::Writer],
-        until: impl Fn() -> Millis,
-    ) -> Result<(), (std::io::Error, PathBuf)> {
+    fn write(&self, files: &mut [file::Writer]) -> Result<(), (std::io::Error, PathBuf)> {
         let changed = self.lock().take_changed(Reader::File);
         let has_changes = !changed.is_empty();
-        let changed = Lines::of(&changed).until(until());
+        let changed = Lines::of(&changed);
         let count = self.lock().len();
         let all = LazyCell::new(|| {
             Lines::of(&Vec::from_iter(Segment::all().flat_map(|segment| self.lock().of_segment(segment))))
-                .until(until())
         });
         let mut result = Ok(());
         for file in files.iter_mut().filter(|file| has_changes || !file.is_current()) {
@@ -218,29 +185,20 @@ impl ReplayCheckpoints {
     }
 }
 
-/// Returns the latest `established_at` of a Child SA for which this node can have a checkpoint. It covers all of `state`
-/// whatever the clocks read, because a checkpoint that is removed by mistake would allow replays (I7).
-fn established_until(state: &State, utc: Millis) -> Millis {
-    state.sas().newest_child().max(utc).after(CLOCK_MARGIN_MS)
-}
-
-/// Returns whether the Child SA that had this SPI by the time `until` has ended.
-fn is_outdated(state: &State, spi: ChildSpi, until: Millis) -> bool {
-    state.find_child(spi).is_none_or(|(_, child)| child.established_at > until)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::golden;
-    use crate::segment::tests::{establish, established};
-    use crate::test_support::TestMember;
 
     const A: ChildSpi = ChildSpi(0x0a00_0001);
     const B: ChildSpi = ChildSpi(0x0a00_0002);
 
     fn raise(checkpoints: &ReplayCheckpoints, child: ChildSpi, edge: u64) {
-        checkpoints.raise([(child, EspSeq(edge))].into_iter());
+        checkpoints.raise([bare(child, edge)].into_iter());
+    }
+
+    fn bare(child: ChildSpi, edge: u64) -> Checkpoint {
+        Checkpoint::of_any_generation(child, EspSeq(edge))
     }
 
     #[test]
@@ -249,8 +207,8 @@ mod tests {
         let checkpoints = ReplayCheckpoints::open(dir.path());
         let mut files = checkpoints.writers();
         let mut write = || {
-            checkpoints.write(&mut files, Millis::default).unwrap();
-            std::fs::read_to_string(dir.path().join(FILE)).unwrap().replace("until 0\n", "")
+            checkpoints.write(&mut files).unwrap();
+            std::fs::read_to_string(dir.path().join(FILE)).unwrap()
         };
         raise(&checkpoints, A, 0x1_0000_0002);
         assert_eq!(write(), "0a000001 100000002\n");
@@ -261,45 +219,39 @@ mod tests {
         assert_eq!(write(), "0a000001 100000002\n0a000002 9\n0a000002 0\n");
 
         let next = ReplayCheckpoints::open(dir.path());
-        assert_eq!((next.last(A), next.last(B)), (Some(EspSeq(0x1_0000_0002)), None));
-        next.write(&mut next.writers(), Millis::default).unwrap();
+        assert_eq!(
+            (next.last(A, Generation::ANY), next.last(B, Generation::ANY)),
+            (Some(EspSeq(0x1_0000_0002)), None)
+        );
+        next.write(&mut next.writers()).unwrap();
         let text = std::fs::read_to_string(dir.path().join(FILE)).unwrap();
-        assert_eq!(text, "until 0\n0a000001 100000002\n", "kept although the Child SA is not installed");
+        assert_eq!(text, "0a000001 100000002\n", "kept although the Child SA is not installed");
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn loaded_checkpoint_is_removed_only_for_a_newer_child_sa() {
-        let member = TestMember::serving().await;
-        let now = ClusterClock::default().utc();
-        let hour_ago = Millis(now.0 - 3_600_000);
-        let mut record = established();
-        record.established_at = now;
-        record.children[0].established_at = now;
-        let child = record.children[0].spi_in;
-        let before = member.cluster.state();
-        establish(&member.cluster, record).await;
-        let after = member.cluster.state();
-        let (data, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let open =
-            || ReplayCheckpoints::open(data.path()).with_copy_in(run.path(), ClusterId([1; 16]), NodeId(1));
-        let is_kept = || {
-            let checkpoints = open();
-            checkpoints.remove_outdated(&after);
-            checkpoints.last(child).is_some()
-        };
-        for (case, state, utc, expected) in [
-            ("the writer's clock was behind", &after, hour_ago, true),
-            ("the writer had not applied the Child SA", &before, now, true),
-            ("the SPI was drawn again", &before, hour_ago, false),
+    /// The old checkpoint may come from a file, or from a node that was isolated, and so before or after the new one.
+    #[test]
+    fn checkpoint_applies_only_to_its_generation() {
+        let (any, old, new) = (Generation::ANY, Generation(100), Generation(200));
+        for (received, of_old, of_new) in [
+            ([(old, 9), (old, 3)], Some(9), None),
+            ([(old, 9), (new, 3)], None, Some(3)),
+            ([(new, 3), (old, 9)], None, Some(3)),
+            ([(any, 9), (any, 3)], Some(9), Some(9)),
+            ([(any, 9), (new, 3)], None, Some(9)),
+            ([(new, 3), (any, 9)], None, Some(9)),
         ] {
-            let checkpoints = open();
-            raise(&checkpoints, child, 9);
-            checkpoints.write(&mut checkpoints.writers(), || established_until(state, utc)).unwrap();
-            assert_eq!(is_kept(), expected, "{case}");
+            let dir = tempfile::tempdir().unwrap();
+            let checkpoints = ReplayCheckpoints::open(dir.path());
+            let mut files = checkpoints.writers();
+            for (generation, edge) in received {
+                checkpoints.raise([Checkpoint { generation, ..bare(A, edge) }].into_iter());
+                checkpoints.write(&mut files).unwrap();
+            }
+            for known in [checkpoints, ReplayCheckpoints::open(dir.path())] {
+                let edges = [old, new].map(|generation| known.last(A, generation).map(|edge| edge.0));
+                assert_eq!(edges, [of_old, of_new], "{received:?}");
+            }
         }
-        std::fs::write(data.path().join(FILE), Lines::of(&[(child, EspSeq(9))]).text).unwrap();
-        assert!(is_kept(), "the file of an earlier release");
-        member.end().await;
     }
 
     #[test]
@@ -308,12 +260,12 @@ mod tests {
         let checkpoints = ReplayCheckpoints::open(dir.path());
         let take = |reader| checkpoints.lock().take_changed(reader);
         for edge in (1..=3).map(EspSeq) {
-            checkpoints.merge([(A, EspSeq(9))].into_iter(), &[Reader::Metering]);
+            checkpoints.merge([bare(A, 9)].into_iter(), &[Reader::Metering]);
             checkpoints.forget(A);
             raise(&checkpoints, B, edge.0);
             assert_eq!(take(Reader::Metering), []);
-            assert_eq!(take(Reader::File), [(A, EspSeq(0)), (B, edge)]);
-            assert_eq!((checkpoints.last(A), checkpoints.lock().len()), (None, 1));
+            assert_eq!(take(Reader::File), [bare(A, 0), bare(B, edge.0)]);
+            assert_eq!((checkpoints.last(A, Generation::ANY), checkpoints.lock().len()), (None, 1));
         }
     }
 
@@ -324,8 +276,8 @@ mod tests {
         let held = checkpoints.lock();
         raise(&checkpoints, A, 7);
         drop(held);
-        assert_eq!(checkpoints.last(A), Some(EspSeq(7)));
-        assert_eq!(checkpoints.lock().take_changed(Reader::File), [(A, EspSeq(7))]);
+        assert_eq!(checkpoints.last(A, Generation::ANY), Some(EspSeq(7)));
+        assert_eq!(checkpoints.lock().take_changed(Reader::File), [bare(A, 7)]);
     }
 
     #[test]
@@ -335,16 +287,16 @@ mod tests {
         let mut files = checkpoints.writers();
         for edge in 1..=100 {
             (0..100).for_each(|child| raise(&checkpoints, ChildSpi(B.0 + child), edge));
-            checkpoints.write(&mut files, Millis::default).unwrap();
+            checkpoints.write(&mut files).unwrap();
         }
         assert!(std::fs::read_to_string(&path).unwrap().lines().count() < 5_000);
-        assert_eq!(ReplayCheckpoints::open(dir.path()).last(B), Some(EspSeq(100)));
+        assert_eq!(ReplayCheckpoints::open(dir.path()).last(B, Generation::ANY), Some(EspSeq(100)));
 
         std::fs::remove_file(&path).unwrap();
         raise(&checkpoints, A, 1);
-        assert!(checkpoints.write(&mut files, Millis::default).is_err());
-        checkpoints.write(&mut files, Millis::default).unwrap();
-        assert_eq!(file::read(&path).0.len(), 101);
+        assert!(checkpoints.write(&mut files).is_err());
+        checkpoints.write(&mut files).unwrap();
+        assert_eq!(file::read(&path).len(), 101);
     }
 
     #[test]
@@ -354,26 +306,36 @@ mod tests {
             || ReplayCheckpoints::open(data.path()).with_copy_in(run.path(), ClusterId([1; 16]), NodeId(1));
         let checkpoints = open();
         raise(&checkpoints, A, 0x90);
-        checkpoints.write(&mut checkpoints.writers(), Millis::default).unwrap();
+        checkpoints.write(&mut checkpoints.writers()).unwrap();
         std::fs::write(data.path().join(FILE), "0a000001 5\n").unwrap();
-        assert_eq!(open().last(A), Some(EspSeq(0x90)));
+        assert_eq!(open().last(A, Generation::ANY), Some(EspSeq(0x90)));
     }
 
     #[test]
     fn invalid_and_incomplete_lines_are_skipped() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join("replay.marks"), "zz 1\n0a000001 5\n\n0a000002\n0a000001 1").unwrap();
+        std::fs::write(
+            dir.path().join("replay.marks"),
+            "zz 1\nuntil 18bcfe56800\n0a000001 5\n\n0a000002\n0a000001 1",
+        )
+        .unwrap();
         let checkpoints = ReplayCheckpoints::open(dir.path());
-        assert_eq!((checkpoints.last(A), checkpoints.last(B)), (Some(EspSeq(5)), None));
+        assert_eq!(
+            (checkpoints.last(A, Generation::ANY), checkpoints.last(B, Generation::ANY)),
+            (Some(EspSeq(5)), None)
+        );
     }
 
     #[test]
     fn golden_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let edges = [(A, EspSeq(0x1_0000_0002)), (B, EspSeq(7))];
-        let now = Lines::of(&edges).text;
-        std::fs::write(dir.path().join(FILE), golden::same("replay-marks.v1.txt", &now)).unwrap();
-        let old = ReplayCheckpoints::open(dir.path());
-        assert!(edges.iter().all(|&(child, edge)| old.last(child) == Some(edge)));
+        for (name, generation) in
+            [("replay-marks.v1.txt", Generation::ANY), ("replay-marks.v6.txt", Generation(1_700_000_000))]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            let all = [bare(A, 0x1_0000_0002), bare(B, 7)].map(|it| Checkpoint { generation, ..it });
+            std::fs::write(dir.path().join(FILE), golden::same(name, &Lines::of(&all).text)).unwrap();
+            let old = ReplayCheckpoints::open(dir.path());
+            assert_eq!([A, B].map(|child| old.lock().get(child)), all.map(Some));
+        }
     }
 }

@@ -12,7 +12,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use ipsec::types::{ChildSpi, Epoch, EspSeq, Incarnation, Segment};
+use ipsec::esp::Checkpoint;
+use ipsec::types::{Epoch, Incarnation, Segment};
 use raft::state::NodeId;
 
 use super::ReplayCheckpoints;
@@ -34,7 +35,7 @@ const QUEUED_PER_ROUND: usize = 2_000;
 const NEW_OWNER_PERIOD: Duration = Duration::from_secs(1);
 
 /// The checkpoints to send to each node.
-pub(super) type Outbox = BTreeMap<NodeId, Vec<(ChildSpi, EspSeq)>>;
+pub(super) type Outbox = BTreeMap<NodeId, Vec<Checkpoint>>;
 
 /// A peer's incarnation during one period of connectivity, in which it is assumed to keep what it was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,10 +116,10 @@ impl Schedule {
     pub fn round(&mut self, checkpoints: &ReplayCheckpoints, now: Instant) -> Outbox {
         let mut outbox = Outbox::new();
         let changed = checkpoints.lock().take_changed(Reader::Standby);
-        for (child, edge) in changed {
-            let standby = self.placements[usize::from(child.segment().0)].0.standby;
+        for checkpoint in changed {
+            let standby = self.placements[usize::from(checkpoint.child.segment().0)].0.standby;
             if let Some(standby) = standby.filter(|standby| *standby != self.me) {
-                outbox.entry(standby).or_default().push((child, edge));
+                outbox.entry(standby).or_default().push(checkpoint);
             }
         }
         self.take_queued(checkpoints, &mut outbox);
@@ -126,9 +127,9 @@ impl Schedule {
             self.next_broadcast = now + BROADCAST_INTERVAL;
             let mut broadcast = checkpoints.lock().take_changed(Reader::Broadcast);
             broadcast.extend(self.refresh(checkpoints, now));
-            for (child, edge) in broadcast {
-                self.targets(child.segment(), now)
-                    .for_each(|node| outbox.entry(node).or_default().push((child, edge)));
+            for checkpoint in broadcast {
+                self.targets(checkpoint.child.segment(), now)
+                    .for_each(|node| outbox.entry(node).or_default().push(checkpoint));
             }
         }
         outbox
@@ -152,7 +153,7 @@ impl Schedule {
         self.queue.extend(repeats);
     }
 
-    fn refresh(&mut self, checkpoints: &ReplayCheckpoints, now: Instant) -> Vec<(ChildSpi, EspSeq)> {
+    fn refresh(&mut self, checkpoints: &ReplayCheckpoints, now: Instant) -> Vec<Checkpoint> {
         if self.unrefreshed.is_empty() && now >= self.next_refresh {
             (self.unrefreshed, self.next_refresh) = (Segment::all().collect(), now + REFRESH_INTERVAL);
         }

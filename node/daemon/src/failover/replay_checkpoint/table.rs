@@ -4,6 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::mpsc::Receiver;
 
 use ipsec::esp::hash::NumberHasher;
+use ipsec::esp::{Checkpoint, Generation};
 use ipsec::types::{ChildSpi, EspSeq, Segment};
 use node_io::clock::{Clock, SystemClock};
 use raft::state::ChildSet;
@@ -53,22 +54,21 @@ pub(super) struct Table {
     /// The Child SAs at the last cleanup.
     verified: ChildSet,
     /// Checkpoints from other nodes that arrived while the table was locked.
-    deferred: Receiver<Vec<(ChildSpi, EspSeq)>>,
+    deferred: Receiver<Vec<Checkpoint>>,
 }
 
 #[derive(Debug)]
 struct Entry {
-    child: ChildSpi,
-    /// Zero in a free slot.
-    edge: EspSeq,
-    /// When `edge` last advanced; see `wrapping_seconds`.
+    /// Its edge is zero in a free slot.
+    checkpoint: Checkpoint,
+    /// When the edge last advanced; see `wrapping_seconds`.
     raised_s: u16,
     /// How many more times each reader gets the checkpoint. Above zero exactly while the slot is on the reader's list.
     due: [u8; READERS],
 }
 
 impl Table {
-    pub fn new(deferred: Receiver<Vec<(ChildSpi, EspSeq)>>) -> Table {
+    pub fn new(deferred: Receiver<Vec<Checkpoint>>) -> Table {
         Table {
             segments: Segment::all().map(|_| HashMap::default()).collect(),
             entries: Vec::new(),
@@ -87,8 +87,8 @@ impl Table {
         }
     }
 
-    pub fn get(&self, child: ChildSpi) -> Option<EspSeq> {
-        self.entry(child).map(|entry| entry.edge)
+    pub fn get(&self, child: ChildSpi) -> Option<Checkpoint> {
+        self.entry(child).map(|entry| entry.checkpoint)
     }
 
     pub fn is_active(&self, child: ChildSpi) -> bool {
@@ -104,22 +104,24 @@ impl Table {
         self.entries.len() - self.free.len()
     }
 
-    pub fn of_segment(&self, segment: Segment) -> Vec<(ChildSpi, EspSeq)> {
+    pub fn of_segment(&self, segment: Segment) -> Vec<Checkpoint> {
         let slots = &self.segments[usize::from(segment.0)];
-        slots.iter().map(|(&child, &slot)| (child, self.entries[slot as usize].edge)).collect()
+        slots.values().map(|&slot| self.entries[slot as usize].checkpoint).collect()
     }
 
     /// Raises checkpoints, and lists those that have advanced for `readers`.
-    pub fn raise(&mut self, edges: impl Iterator<Item = (ChildSpi, EspSeq)>, readers: &[Reader]) {
+    pub fn raise(&mut self, edges: impl Iterator<Item = Checkpoint>, readers: &[Reader]) {
         let now_s = wrapping_seconds();
-        for (child, edge) in edges.filter(|(_, edge)| *edge > EspSeq(0)) {
+        for new in edges.filter(|it| it.edge > EspSeq(0)) {
+            let child = new.child;
             let known = self.segments[usize::from(child.segment().0)].get(&child).copied();
             let slot = known.unwrap_or_else(|| self.add(child));
             let entry = &mut self.entries[slot as usize];
-            if edge <= entry.edge {
+            let merged = merge(entry.checkpoint, new);
+            if merged == entry.checkpoint {
                 continue;
             }
-            (entry.edge, entry.raised_s) = (edge, now_s);
+            (entry.checkpoint, entry.raised_s) = (merged, now_s);
             for &reader in readers {
                 if std::mem::replace(&mut entry.due[reader as usize], reader.repeats()) == 0 {
                     self.changed[reader as usize].push(slot);
@@ -132,10 +134,10 @@ impl Table {
         // A slot that is still on a list would pass the new checkpoint to readers for which it is not meant.
         let is_unlisted = |slot: &mut Slot| self.entries[*slot as usize].due == [0; READERS];
         let slot = self.free.pop_front_if(is_unlisted).unwrap_or_else(|| {
-            self.entries.push(Entry { child, edge: EspSeq(0), raised_s: 0, due: [0; READERS] });
+            self.entries.push(Entry { checkpoint: empty(child), raised_s: 0, due: [0; READERS] });
             (self.entries.len() - 1) as Slot
         });
-        self.entries[slot as usize].child = child;
+        self.entries[slot as usize].checkpoint = empty(child);
         self.segments[usize::from(child.segment().0)].insert(child, slot);
         self.unverified.push(child);
         slot
@@ -146,15 +148,15 @@ impl Table {
     }
 
     /// Returns the checkpoints that `reader` is due to get. The file also gets the removed ones, as zero.
-    pub fn take_changed(&mut self, reader: Reader) -> Vec<(ChildSpi, EspSeq)> {
+    pub fn take_changed(&mut self, reader: Reader) -> Vec<Checkpoint> {
         let mut changed = Vec::with_capacity(self.changed[reader as usize].len());
         if reader == Reader::File {
-            changed.extend(self.removed.drain(..).map(|child| (child, EspSeq(0))));
+            changed.extend(self.removed.drain(..).map(empty));
         }
         self.changed[reader as usize].retain(|&slot| {
-            let Entry { child, edge, due, .. } = &mut self.entries[slot as usize];
-            if *edge > EspSeq(0) {
-                changed.push((*child, *edge));
+            let Entry { checkpoint, due, .. } = &mut self.entries[slot as usize];
+            if checkpoint.edge > EspSeq(0) {
+                changed.push(*checkpoint);
             }
             due[reader as usize] -= 1;
             due[reader as usize] > 0
@@ -164,7 +166,7 @@ impl Table {
 
     pub fn remove(&mut self, child: ChildSpi) {
         if let Some(slot) = self.segments[usize::from(child.segment().0)].remove(&child) {
-            self.entries[slot as usize].edge = EspSeq(0);
+            self.entries[slot as usize].checkpoint = empty(child);
             self.free.push_back(slot);
             self.removed.push(child);
         }
@@ -174,6 +176,20 @@ impl Table {
     pub fn begin_cleanup(&mut self, children: ChildSet) -> (ChildSet, Vec<ChildSpi>) {
         (std::mem::replace(&mut self.verified, children), std::mem::take(&mut self.unverified))
     }
+}
+
+/// Combines two checkpoints of one SPI. That of a later Child SA replaces the other, whatever their edges.
+fn merge(known: Checkpoint, new: Checkpoint) -> Checkpoint {
+    let later = if new.generation > known.generation { new } else { known };
+    if known.generation.matches(new.generation) {
+        Checkpoint { edge: known.edge.max(new.edge), ..later }
+    } else {
+        later
+    }
+}
+
+fn empty(child: ChildSpi) -> Checkpoint {
+    Checkpoint { child, generation: Generation::ANY, edge: EspSeq(0) }
 }
 
 /// Returns the monotonic time in a form that fits into the padding of an `Entry`.

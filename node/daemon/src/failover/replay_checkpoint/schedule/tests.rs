@@ -1,5 +1,7 @@
 //! Tests the schedule of node 1 in a cluster of three, round by round.
 
+use ipsec::types::{ChildSpi, EspSeq};
+
 use super::*;
 
 const ME: NodeId = NodeId(1);
@@ -38,7 +40,7 @@ impl Fixture {
 
     /// Adds checkpoints that do not count as changed.
     fn add_idle(&self, children: impl Iterator<Item = ChildSpi>) {
-        self.checkpoints.merge(children.map(|child| (child, EspSeq(5))), &[]);
+        self.checkpoints.merge(children.map(|child| Checkpoint::of_any_generation(child, EspSeq(5))), &[]);
     }
 
     fn round(&mut self) -> Outbox {
@@ -57,10 +59,13 @@ impl Fixture {
 #[test]
 fn own_change_goes_to_standby_at_once_and_to_all_later() {
     let mut fixture = Fixture::new(ME);
-    fixture.checkpoints.merge([(A, EspSeq(5))].into_iter(), &[Reader::Standby, Reader::Broadcast]);
+    fixture.checkpoints.merge(
+        [Checkpoint::of_any_generation(A, EspSeq(5))].into_iter(),
+        &[Reader::Standby, Reader::Broadcast],
+    );
     assert_eq!([1, 1, 1].map(|rounds| fixture.run(rounds)), [[1, 0], [1, 0], [0, 0]]);
     assert_eq!([20, 20, 100].map(|rounds| fixture.run(rounds)), [[1, 1], [1, 1], [0, 0]]);
-    fixture.checkpoints.merge([(A, EspSeq(4))].into_iter(), &[Reader::Standby]);
+    fixture.checkpoints.merge([Checkpoint::of_any_generation(A, EspSeq(4))].into_iter(), &[Reader::Standby]);
     assert_eq!(fixture.run(2), [0, 0], "a lower edge is no change");
 }
 
@@ -68,7 +73,7 @@ fn own_change_goes_to_standby_at_once_and_to_all_later() {
 #[test]
 fn received_change_is_forwarded_to_standby() {
     let mut fixture = Fixture::new(THIRD);
-    fixture.checkpoints.raise([(A, EspSeq(5))].into_iter());
+    fixture.checkpoints.raise([Checkpoint::of_any_generation(A, EspSeq(5))].into_iter());
     assert_eq!(fixture.run(100), [2, 0]);
 }
 
@@ -99,7 +104,7 @@ fn idle_checkpoints_are_resent_at_a_fixed_rate() {
     for _ in 0..1_400 {
         let to_third = fixture.round().remove(&THIRD).unwrap_or_default();
         assert!(to_third.len() <= REFRESH_PER_BROADCAST);
-        sent.extend(to_third.into_iter().map(|(child, _)| child));
+        sent.extend(to_third.into_iter().map(|it| it.child));
     }
     assert_eq!(sent, all().collect());
 }
