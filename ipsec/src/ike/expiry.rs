@@ -89,6 +89,7 @@ impl Endpoint {
     }
 }
 
-fn is_repaired(record: &IkeRecord, ctx: &Context<'_>) -> bool {
+/// Returns whether `initiator` requests the missing Child SAs of this IKE SA.
+pub(super) fn is_repaired(record: &IkeRecord, ctx: &Context<'_>) -> bool {
     ctx.gateway.connection(&record.connection).is_some_and(Connection::starts_automatically)
 }

@@ -21,6 +21,7 @@ use crate::wire::{ExchangeType, Notify, NotifyType, Payload, Payloads};
 use super::create_child::{AcceptedChild, RequestedChild, child_from_response};
 use super::diagnosis::child::Requested;
 use super::exchange::{Conclusion, OutgoingRequest, RequestOutcome, ours_survives};
+use super::expiry::is_repaired;
 use super::follow_up::keyed_child;
 use super::informational::{being_deleted, delete_children};
 use super::ke_retry::other_child_group;
@@ -183,6 +184,12 @@ impl Endpoint {
         let failed =
             Event::rekey_failed(record, Some(old), RekeyFailure::RefusedByPeer(error.kind), ctx.gateway);
         if error.kind == NotifyType::CHILD_SA_NOT_FOUND {
+            if old.phase == ChildPhase::Live && !is_repaired(record, ctx) {
+                // Like an expired one, it stops and stays as the template for a new Child SA.
+                let phase = ChildPhase::Closing { why: CloseReason::Expired };
+                let steps = vec![Step::SetChildPhase { spi_in: old.spi_in, phase }];
+                return Conclusion { steps, events: vec![failed], ..conclusion };
+            }
             let why = CloseReason::PeerDeleted;
             conclusion.steps.push(Step::RemoveChild { spi_in: old.spi_in, why });
             conclusion.events = vec![failed, Event::ChildDown { ike: record.into(), child: old.into(), why }];

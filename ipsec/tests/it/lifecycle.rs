@@ -213,6 +213,22 @@ fn child_that_expired_in_an_outage_is_replaced() {
     assert!(sites.paris.only().spi == before.spi && sites.paris.only().child(old).is_none());
 }
 
+//= test IK-78
+#[test]
+fn child_that_the_peer_has_lost_is_replaced() {
+    let mut sites = crate::start::Sites::initiating(|_, _| {}).connect();
+    sites.lyon.gateway.connections[0].start = ipsec::policy::Start::None;
+    sites.lyon.records.values_mut().for_each(|record| std::sync::Arc::make_mut(record).children.clear());
+    sites.lyon.take_over();
+    let before = sites.paris.only();
+    sites.paris.submit(sites.paris.child_rekey());
+    sites.pass(0);
+    sites.assert_one();
+    let after = sites.paris.only();
+    assert_eq!((after.spi, after.children.len()), (before.spi, 1));
+    assert_ne!(after.children[0].spi_in, before.children[0].spi_in);
+}
+
 #[test]
 fn successor_of_an_expired_child_is_requested_again_with_a_key_exchange() {
     for is_rekey_outstanding in [false, true] {
