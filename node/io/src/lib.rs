@@ -19,6 +19,7 @@ pub mod exit_helper;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fake;
 pub mod filter;
+pub mod hangup;
 pub mod icmp;
 pub mod init_watch;
 pub mod ipv6_forwarding;

@@ -298,7 +298,7 @@ impl Host {
             self.restart_at = match end {
                 ExitReason::LeftCluster | ExitReason::Restarting => Some(now + 1),
                 ExitReason::StartFailed(_) | ExitReason::LogStopped(_) => Some(now + RESTART_DELAY_MS),
-                ExitReason::Replaced(_) | ExitReason::Stopped => None,
+                ExitReason::Replaced(_) | ExitReason::Stopped | ExitReason::HungUp => None,
             };
         }
     }

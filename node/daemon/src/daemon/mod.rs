@@ -34,7 +34,7 @@ use node_config::crl_cache::CrlCache;
 use node_control as control;
 use node_control::Http;
 use node_datapath::{DatapathHandle, Reports};
-use node_io::LinkWatch;
+use node_io::{LinkWatch, hangup};
 use node_observe::{Event, Observe, systemd};
 use node_steering::filter_handle::{FilterHandle, FilterRequest};
 use node_steering::{RouteManager, SavedGuard, Steering};
@@ -44,6 +44,7 @@ use raft::{Cluster, Opened, Uninitialized};
 pub(crate) use startup::open_error;
 pub use startup::steering_config;
 use startup::{fatal_error, open_port, steering_error};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, mpsc, watch};
 
 use self::confinement::Confinement;
@@ -106,6 +107,11 @@ pub fn run(config: NodeConfig, observe: Observe, confinement: &Confinement) -> R
     let control = runtime::build(runtime::CONTROL, None)?;
     match control.block_on(run_daemon(config.clone(), observe, RaftRuntime::of(&raft)))? {
         ExitReason::Stopped => Ok(()),
+        ExitReason::HungUp => {
+            node_observe::stderr::flush();
+            hangup::end_process();
+            Err(UserError::failed("stopped by SIGHUP"))
+        }
         ExitReason::LeftCluster | ExitReason::Restarting => {
             watchdog::allow_restart();
             drop(exit_helper);
@@ -438,16 +444,22 @@ impl Daemon {
     }
 
     async fn until_stopped(&self) -> Result<ExitReason, UserError> {
-        let ended = self.until_exit(stop_signal()).await;
+        let signal = async {
+            tokio::select! {
+                () = stop_signal() => ExitReason::Stopped,
+                () = next_signal(SignalKind::hangup()), if !hangup::is_ignored() => ExitReason::HungUp,
+            }
+        };
+        let ended = self.until_exit(signal).await;
         if !matches!(ended, ExitReason::LeftCluster | ExitReason::Restarting) {
             // Tell systemd early, so that it does not mistake the handover for a hang.
             systemd::notify("STOPPING=1");
             self.stopping.store(true, Ordering::Relaxed);
         }
-        if matches!(ended, ExitReason::Stopped)
+        if matches!(ended, ExitReason::Stopped | ExitReason::HungUp)
             && let Some(cluster) = self.cluster().filter(Cluster::is_started)
         {
-            // A second signal skips the handover.
+            // A second signal skips the handover. SIGHUP does not, because a closed terminal sends it twice.
             tokio::select! {
                 () = hand_over(&cluster, &self.rpc, &self.worker, &self.observe) => {}
                 () = stop_signal() => tracing::warn!("stopped before the segments were handed over"),
@@ -487,17 +499,15 @@ async fn hand_over(cluster: &Cluster, rpc: &Rpc, worker: &DatapathHandle, observ
 }
 
 async fn stop_signal() {
-    use tokio::signal::unix::{SignalKind, signal};
-    let terminate = async {
-        match signal(SignalKind::terminate()) {
-            Ok(mut signal) => {
-                signal.recv().await;
-            }
-            Err(_) => std::future::pending().await,
-        }
-    };
     tokio::select! {
-        () = terminate => {}
-        _ = tokio::signal::ctrl_c() => {}
+        () = next_signal(SignalKind::terminate()) => {}
+        () = next_signal(SignalKind::interrupt()) => {}
+    }
+}
+
+async fn next_signal(kind: SignalKind) {
+    match signal(kind) {
+        Ok(mut signal) => _ = signal.recv().await,
+        Err(_) => std::future::pending().await,
     }
 }

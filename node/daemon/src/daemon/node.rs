@@ -85,6 +85,8 @@ pub struct Node {
 pub enum ExitReason {
     /// A signal requested the stop.
     Stopped,
+    /// SIGHUP requested it. The process then ends by that signal, after which systemd starts it again.
+    HungUp,
     /// The node left its cluster, and restarts without its state.
     LeftCluster,
     /// The cluster had a discontinuity that invalidates all in-memory state.
@@ -253,7 +255,7 @@ impl Node {
     }
 
     /// Waits until the process must end, or until `signal` requests it.
-    pub async fn until_exit(&self, signal: impl Future<Output = ()>) -> ExitReason {
+    pub async fn until_exit(&self, signal: impl Future<Output = ExitReason>) -> ExitReason {
         let fatal = async { self.member.wait().await.fatal().await };
         let replaced = async { self.member.wait().await.replaced(self.peer_links.peers()).await };
         let reverted = async { self.member.wait().await.reverted().await };
@@ -276,7 +278,7 @@ impl Node {
             why = replaced => ExitReason::Replaced(why),
             why = reverted => ExitReason::Replaced(why),
             Some(error) = start_failed => ExitReason::StartFailed(error),
-            () = signal => ExitReason::Stopped,
+            reason = signal => reason,
             Ok(_) = left_cluster.wait_for(|left_cluster| *left_cluster) => ExitReason::LeftCluster,
         }
     }

@@ -80,7 +80,11 @@ pub fn serve(hooks: Vec<Hook>, socket: UnixStream) -> io::Result<()> {
     rustix::thread::set_name(c"hook-runner")?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         // systemd and terminals signal all processes, but the daemon may need the runner until it has stopped.
-        let _ignored = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let _ignored = [
+            signal(SignalKind::terminate())?,
+            signal(SignalKind::interrupt())?,
+            signal(SignalKind::hangup())?,
+        ];
         respond(hooks, socket).await
     })
 }

@@ -31,7 +31,12 @@ fn cluster(env: &TestEnv, spec: ClusterSpec) -> Result {
         restart_and_reboot(&mut fixture, edge)?;
     }
     let cluster = &mut fixture.cluster;
-    cluster.stop(third)?;
+    // Under `nohup`, the nodes ignore SIGHUP too.
+    if node_io::hangup::is_ignored() {
+        cluster.stop(third)?
+    } else {
+        cluster.hang_up(third)?
+    }
     cluster.node(first).wait_raised("node-down", "warning")?;
     std::thread::sleep(ABSENCE);
     cluster.restart_and_rebalance(third)?;

@@ -1,5 +1,6 @@
 //! Injects and repairs faults in a test cluster's nodes and networks.
 
+use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -39,6 +40,15 @@ impl Cluster {
     pub fn stop(&mut self, edge: Edge) -> Result {
         self.nodes[edge.0].stop()?;
         self.absent.insert(edge);
+        Ok(())
+    }
+
+    /// Stops a node with SIGHUP. Fails unless that signal ends it.
+    pub fn hang_up(&mut self, edge: Edge) -> Result {
+        self.signal(edge, Signal::HUP)?;
+        let status = self.nodes[edge.0].wait_exit(Duration::from_secs(20))?;
+        self.absent.insert(edge);
+        ensure!(status.signal() == Some(Signal::HUP.as_raw()), "{edge} exited with {status}");
         Ok(())
     }
 
