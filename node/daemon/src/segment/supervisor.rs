@@ -63,13 +63,31 @@ pub struct Supervisor {
     closed: BTreeMap<Segment, Epoch>,
     /// The epoch in which each segment's actor last started.
     started: BTreeMap<Segment, Epoch>,
-    /// Each segment's owner in its latest grant, reported as the source of a handover.
-    owners: BTreeMap<Segment, NodeId>,
+    owners: BTreeMap<Segment, Owners>,
     actors: JoinSet<()>,
     /// The time at which the newest actor loads its IKE SAs.
     last_start: tokio::time::Instant,
     /// The segment and epoch of each actor task.
     segments: HashMap<Id, (Segment, Epoch)>,
+}
+
+/// The owners of a segment in its latest known epoch and in the one before, which is reported as the source of a handover.
+#[derive(Default)]
+struct Owners {
+    epoch: Epoch,
+    current: Option<NodeId>,
+    previous: Option<NodeId>,
+}
+
+impl Owners {
+    /// Returns whether the epoch is new. A segment that waits for the configuration is seen again in the same one.
+    fn follow(&mut self, epoch: Epoch, owner: Option<NodeId>) -> bool {
+        let is_new = epoch != self.epoch;
+        if is_new {
+            *self = Owners { epoch, current: owner, previous: self.current };
+        }
+        is_new
+    }
 }
 
 impl Supervisor {
@@ -185,11 +203,11 @@ impl Supervisor {
         let mut moved: BTreeMap<(Millis, Cause, NodeId, NodeId), u32> = BTreeMap::new();
         for &segment in segments {
             let grant = state.segment(segment);
-            let before = match grant.owner {
-                Some(owner) => self.owners.insert(segment, owner.node),
-                None => self.owners.remove(&segment),
-            };
-            if let Some((from, to)) = before.zip(grant.owner).filter(|(from, to)| *from != to.node) {
+            let owners = self.owners.entry(segment).or_default();
+            let is_new = owners.follow(grant.epoch, grant.owner.map(|owner| owner.node));
+            let before = owners.previous;
+            if let Some((from, to)) = before.zip(grant.owner).filter(|(from, to)| is_new && *from != to.node)
+            {
                 *moved.entry((grant.since, grant.cause, from, to.node)).or_default() += 1;
             }
             if self.closed.get(&segment).is_some_and(|&epoch| epoch >= grant.epoch) {
@@ -437,6 +455,17 @@ mod tests {
 
     use super::*;
     use crate::test_support::{TestMember, configure, enforce, until};
+
+    #[test]
+    fn previous_owner_changes_only_with_the_epoch() {
+        let mut owners = Owners::default();
+        for (epoch, owner, is_new, previous) in
+            [(1, 1, true, None), (2, 2, true, Some(1)), (2, 2, false, Some(1)), (3, 2, true, Some(2))]
+        {
+            assert_eq!(owners.follow(Epoch(epoch), Some(NodeId(owner))), is_new);
+            assert_eq!(owners.previous, previous.map(NodeId));
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn panicked_actor_restarts_in_new_epoch() {
