@@ -179,7 +179,7 @@ impl SegmentActor {
         // No response means that the worker has stopped and the process is exiting.
         let Ok(closed) = result.await else { return };
         let ike = self.engine(|endpoint, ctx| endpoint.export(ctx));
-        let accounts = self.accounts.hand_over(&self.context);
+        let accounts = self.accounts.snapshot(&self.context);
         let meters = self.meters.hand_over(self.installed.keys().copied());
         // If the requester has given up, the segment is reclaimed in a new epoch.
         let _ = answer.send(Part { accounts, meters, ..Part::new(segment, epoch, closed, &ike) });

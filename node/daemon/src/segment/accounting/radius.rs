@@ -149,6 +149,9 @@ impl Accounts {
             self.unsynced.insert(id);
             self.polled.insert(id);
         }
+        if !migrated.accounts.is_empty() {
+            self.snapshot(context);
+        }
     }
 
     /// Returns the IKE SAs of the sessions that are active according to the local state.
@@ -262,9 +265,9 @@ impl Accounts {
         });
     }
 
-    /// Returns the accounts for the target of a planned move. Both nodes send unconfirmed Stops, since either may
-    /// crash.
-    pub fn hand_over(&mut self, context: &NodeContext) -> Vec<Account> {
+    /// Replaces this node's copy, and returns the accounts for the target of a planned move. Both nodes send unconfirmed
+    /// Stops, since either may crash.
+    pub fn snapshot(&mut self, context: &NodeContext) -> Vec<Account> {
         self.sessions.retain(|_, tracked| !tracked.is_confirmed());
         self.sessions.values_mut().for_each(TrackedSession::update_usage);
         let update = self.to_update(true);

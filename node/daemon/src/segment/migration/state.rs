@@ -47,8 +47,14 @@ struct StoreInner {
 }
 
 impl MigrationStore {
-    /// Stores the state of a planned move that starts `epoch` of the segment on this node.
-    pub fn put(&self, segment: Segment, epoch: Epoch, migrated: MigratedSegment) {
+    /// Stores the state of a planned move that starts `epoch` of the segment on this node. Its accounts also serve any later one.
+    pub fn put(&self, segment: Segment, epoch: Epoch, migrated: MigratedSegment, now: Millis) {
+        let accounts = migrated.accounts.clone();
+        self.update_accounts(
+            segment,
+            AccountingUpdate { full: true, accounts, ..AccountingUpdate::default() },
+            now,
+        );
         self.lock().exact.insert(segment, (epoch, migrated));
     }
 
@@ -80,11 +86,12 @@ impl MigrationStore {
         }
     }
 
-    /// Removes and returns the state for this epoch of the segment, and whether it is exact.
+    /// Removes and returns the state for this epoch of the segment, and whether it is exact. The accounts stay until the
+    /// actor replaces them, because the epoch may end before it has started.
     pub fn take(&self, segment: Segment, epoch: Epoch, now: Millis) -> (MigratedSegment, bool) {
         let mut inner = self.lock();
         let mirrored = inner.mirrored.remove(&segment).unwrap_or_default();
-        let accounts = inner.accounts.remove(&segment);
+        let accounts = inner.accounts.get(&segment).cloned();
         let accounts_age_ms = accounts.as_ref().map_or(0, |(updated_at, _)| now.since(*updated_at));
         match inner.exact.remove(&segment) {
             Some((of, migrated)) if of == epoch => (migrated, true),
@@ -116,11 +123,11 @@ mod tests {
     fn exact_state_is_valid_for_one_epoch_and_taken_once() {
         let store = MigrationStore::default();
         let migrated = || MigratedSegment { ike: vec![(secret(1), 0)], ..MigratedSegment::default() };
-        store.put(SEGMENT, Epoch(5), migrated());
+        store.put(SEGMENT, Epoch(5), migrated(), Millis(0));
         let (taken, exact) = store.take(SEGMENT, Epoch(5), Millis(0));
         assert!(exact && taken.ike == [(secret(1), 0)]);
         assert!(!store.take(SEGMENT, Epoch(5), Millis(0)).1, "once");
-        store.put(SEGMENT, Epoch(5), migrated());
+        store.put(SEGMENT, Epoch(5), migrated(), Millis(0));
         let (taken, exact) = store.take(SEGMENT, Epoch(6), Millis(0));
         assert!(!exact && taken.ike.is_empty(), "the segment was served in between");
         assert!(!store.take(SEGMENT, Epoch(5), Millis(0)).1, "stale state is discarded");
@@ -144,7 +151,10 @@ mod tests {
         store.update_accounts(SEGMENT, update(true, &[1, 2], &[]), Millis(0));
         store.update_accounts(SEGMENT, update(false, &[3], &[1]), Millis(1_000));
         assert_eq!(taken(Millis(1_500)), [2, 3]);
-        assert!(taken(Millis(1_500)).is_empty(), "once");
+        assert_eq!(taken(Millis(1_500)), [2, 3], "a second epoch before the actor has started");
+        let moved = MigratedSegment { accounts: vec![account(4)], ..MigratedSegment::default() };
+        store.put(SEGMENT, Epoch(1), moved, Millis(1_000));
+        assert_eq!(taken(Millis(1_500)), [4], "a move whose epoch was skipped");
         store.update_accounts(SEGMENT, update(true, &[1, 2], &[]), Millis(0));
         store.update_accounts(SEGMENT, update(true, &[3], &[]), Millis(1_000));
         assert_eq!(taken(Millis(1_500)), [3]);

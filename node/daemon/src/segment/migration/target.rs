@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ipsec::types::{Epoch, Segment};
 use node_datapath::WorkerCommand;
+use node_io::clock::{Clock, SystemClock};
 use raft::state::NodeId;
 use tokio::sync::oneshot;
 
@@ -54,7 +55,7 @@ impl Migrator {
         self.check(from, &segments)?;
         for (segment, epoch, migrated) in parts {
             let next = epoch.next().ok_or("segment epochs exhausted")?;
-            self.migration_store.put(segment, next, migrated);
+            self.migration_store.put(segment, next, migrated, SystemClock.now());
         }
         Ok(())
     }

@@ -226,7 +226,7 @@ async fn updates_do_not_queue_behind_an_unconfirmed_request() {
 async fn inherited_stop_keeps_its_time_and_cause() {
     let mut fixture = Fixture::new().await;
     fixture.end_session();
-    let mut accounts = fixture.accounts.hand_over(&fixture.member);
+    let mut accounts = fixture.accounts.snapshot(&fixture.member);
     assert_eq!(fixture.receive().await[&STATUS], START);
     let original = fixture.receive().await;
     // The handover comes ten minutes after the end.
@@ -251,7 +251,7 @@ async fn counters_survive_actor_restart_and_aborted_move() {
     // The actor fails. In each epoch, the worker counts from zero.
     fixture.resume(&take_late());
     stats.octets_in.store(70, Relaxed);
-    fixture.accounts.hand_over(&fixture.member);
+    fixture.accounts.snapshot(&fixture.member);
     let reclaimed = take_late();
     assert_eq!(reclaimed.accounts[0].octets_in, 570);
     // While the record exists, as it does in `Closing`, the age of the copy decides.
