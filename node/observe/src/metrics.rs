@@ -150,6 +150,8 @@ metrics! {
     pub actor_restarts: Counter = plain("actor_restarts", "Segment tasks that failed and were restarted");
     pub radius_rejections: Counter =
         plain("radius_restriction_rejections", "Users rejected for a RADIUS restriction that is not enforced");
+    pub radius_unconfirmed: Counter =
+        plain("radius_accounting_unconfirmed", "Accounting requests that were given up without a confirmation");
     pub history_backlog: Gauge = plain("history_backlog", "Updates queued for the history");
     pub history_dropped: Counter = plain("history_dropped", "Updates that the session history dropped");
     pub history_received: Counter = plain("history_received", "Byte counts that other owners have sent to the history");

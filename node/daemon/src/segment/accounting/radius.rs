@@ -384,7 +384,7 @@ impl TrackedSession {
         let address = oldest.or_else(|| context.gateway.load().addresses.first().copied());
         let (radius, mut account) = (self.radius.clone(), self.account.clone());
         let (before, children) = (self.base_usage, self.children.clone());
-        let gateway = context.gateway.clone();
+        let (gateway, observe) = (context.gateway.clone(), context.observe.clone());
         let now = context.cluster_clock.utc();
         let event_utc = account.ended_at.map_or(now, Millis);
         let age = Duration::from_millis(now.since(event_utc));
@@ -398,6 +398,7 @@ impl TrackedSession {
             }
             let Some(accounting) = account.to_accounting(moment, address, event_utc) else { return };
             if !servers.send_accounting(&gateway, &radius, &accounting, event_at, retry_for).await {
+                observe.metrics().radius_unconfirmed.inc();
                 tracing::warn!(session = %accounting.session.session, ?moment, "no RADIUS server confirmed the accounting request");
             }
         }));

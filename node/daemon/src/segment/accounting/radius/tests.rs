@@ -232,11 +232,15 @@ async fn inherited_stop_keeps_its_time_and_cause() {
     // The handover comes ten minutes after the end.
     accounts[0].since -= 600_000;
     accounts[0].ended_at = accounts[0].ended_at.map(|at| at - 600_000);
-    fixture.resume(&MigratedSegment { accounts, ..MigratedSegment::default() });
+    fixture.resume(&MigratedSegment { accounts: accounts.clone(), ..MigratedSegment::default() });
     let repeated = fixture.receive().await;
     assert_eq!(repeated[&46], original[&46], "Acct-Session-Time");
     assert_eq!(repeated[&49], original[&49], "Acct-Terminate-Cause");
     assert!(repeated[&41] >= 599, "Acct-Delay-Time");
+    // After an hour, the Stop is given up.
+    accounts[0].ended_at = accounts[0].ended_at.map(|at| at - 3_600_000);
+    fixture.resume(&MigratedSegment { accounts, ..MigratedSegment::default() });
+    crate::test_support::until(|| fixture.member.observe.metrics().radius_unconfirmed.get() == 1).await;
     fixture.member.end().await;
 }
 
