@@ -10,7 +10,7 @@ use raft::WeakCluster;
 use super::History;
 use crate::proto::{PortLayout, PortRun};
 
-/// The most layouts that are kept.
+/// The most layouts that are kept. Those that repeat their predecessor are removed first, and then the oldest.
 const LAYOUTS_MAX: usize = 256;
 
 impl History {
@@ -18,6 +18,7 @@ impl History {
     pub async fn follow_port_blocks(self, gateway: CurrentGateway, cluster: WeakCluster) {
         let mut enforced = gateway.enforced();
         enforced.mark_changed();
+        let mut last_revision = 0;
         while enforced.changed().await.is_ok() {
             let Some(state) = cluster.upgrade().map(|cluster| cluster.state()) else { return };
             let gateway = gateway.load().clone();
@@ -27,11 +28,10 @@ impl History {
             };
             drop(state);
             let runs: Vec<PortRun> = gateway.snat.runs.iter().map(encode).collect();
+            let has_gap = gateway.revision > last_revision + 1;
+            last_revision = gateway.revision;
             let record = self.write(move |store| {
-                let layouts = &mut store.state.port_layouts;
-                if layouts.last().map_or(&[][..], |last| &last.runs) != runs {
-                    merge(layouts, vec![PortLayout { since, runs }]);
-                }
+                add(&mut store.state.port_layouts, PortLayout { since, runs }, has_gap);
                 Ok(())
             });
             // A store that cannot be used copies the layouts later.
@@ -40,11 +40,24 @@ impl History {
     }
 }
 
+/// Adds the layout of a revision if it may differ from that of the one before. `has_gap` means that this node has not seen that
+/// revision, whose layout another node may have recorded.
+fn add(layouts: &mut Vec<PortLayout>, layout: PortLayout, has_gap: bool) {
+    if has_gap || layouts.last().map_or(&[][..], |last| &last.runs) != layout.runs {
+        merge(layouts, vec![layout]);
+    }
+}
+
 /// Adds the layouts that another node knows.
 pub fn merge(layouts: &mut Vec<PortLayout>, more: Vec<PortLayout>) {
     layouts.extend(more);
     layouts.sort_by_key(|layout| layout.since);
     layouts.dedup_by_key(|layout| layout.since);
+    while layouts.len() > LAYOUTS_MAX
+        && let Some(at) = layouts.windows(2).position(|pair| pair[0].runs == pair[1].runs)
+    {
+        layouts.remove(at + 1);
+    }
     layouts.drain(..layouts.len().saturating_sub(LAYOUTS_MAX));
 }
 
@@ -92,5 +105,17 @@ mod tests {
         assert_eq!(holders(&layouts, public, 0, 99), [(client(2), 10, 30), (client(1), 30, 40)]);
         assert_eq!(holders(&layouts, public, 15, 25), [(client(2), 15, 25)]);
         assert_eq!(holders(&layouts, public, 40, 99), []);
+
+        // This node was down while the blocks changed at 20, and is the only one that sees the change back.
+        let mut own = vec![layout(10, Some(100))];
+        add(&mut own, layout(15, Some(100)), false);
+        add(&mut own, layout(30, Some(100)), true);
+        merge(&mut own, vec![layout(20, Some(200))]);
+        assert_eq!(own.len(), 3);
+        (40..400).for_each(|since| add(&mut own, layout(since, Some(100)), true));
+        assert_eq!(
+            holders(&own, public, 0, 99),
+            [(client(2), 10, 20), (client(1), 20, 30), (client(2), 30, 99)]
+        );
     }
 }
