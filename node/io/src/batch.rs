@@ -14,6 +14,7 @@ use std::ops::Range;
 
 use super::drops::{Drop, Drops};
 use super::offload::{Malformed, Segments, VirtioNetHdr};
+use super::refusals::Refusals;
 
 /// Maximum size in bytes of a datagram or aggregate: the limit of the IP length field.
 pub const SLOT_LEN: usize = 65_536;
@@ -271,8 +272,7 @@ pub struct SendBatch {
     used: usize,
     runs: Vec<Run>,
     datagrams: usize,
-    /// The last peer to which the kernel refused a datagram with DF, and the MTU that it knows for that peer.
-    pub(super) refusal: Option<(SocketAddr, usize)>,
+    pub(super) refusals: Refusals,
 }
 
 impl Default for SendBatch {
@@ -288,7 +288,7 @@ impl SendBatch {
             used: 0,
             runs: Vec::with_capacity(RUNS_MAX),
             datagrams: 0,
-            refusal: None,
+            refusals: Refusals::new(),
         }
     }
 
@@ -322,7 +322,7 @@ impl SendBatch {
 
     /// Returns the kernel's path MTU to `peer`, once, if a datagram with DF has exceeded it.
     pub fn take_refusal(&mut self, peer: SocketAddr) -> Option<usize> {
-        self.refusal.take_if(|(refused, _)| *refused == peer).map(|(_, mtu)| mtu)
+        self.refusals.take(peer)
     }
 
     /// Copies a datagram into the batch. Returns `false` if the batch is full, or the datagram is empty or too large.

@@ -31,6 +31,7 @@ pub mod offload;
 pub mod packet;
 pub mod poll;
 pub mod raw;
+mod refusals;
 pub mod sandbox;
 pub mod sighting;
 pub mod socket;

@@ -94,8 +94,10 @@ impl Outside for Bound {
 
     fn send(&mut self, batch: &mut SendBatch) -> usize {
         let sent = self.sender.send(self.socket.as_fd(), batch, &mut self.drops);
-        if let Some(peer) = self.sender.take_refused() {
-            batch.refusal = self.path_mtu(peer.ip()).map(|mtu| (peer, mtu));
+        if let Some(peer) = self.sender.take_refused()
+            && let Some(mtu) = self.path_mtu(peer.ip())
+        {
+            batch.refusals.insert(peer, mtu);
         }
         sent
     }
