@@ -22,10 +22,13 @@ use ipsec::types::{Segment, Spi};
 use node_datapath::destinations::Destination;
 use node_io::nftables::{Change, Element, Expression, Hook, Key, SetKind, Table};
 
+use super::Config;
 use super::intervals::{Interval, disjoint, missing_in, step};
+use super::neighbour::shared_mac;
 use super::ranges::octets;
 
 const TABLE: &str = "pontoon";
+const PREROUTING: &str = "prerouting";
 const CHAIN: &str = "shared";
 const OWNED: &str = "owned";
 
@@ -88,10 +91,10 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Creates the filter for the named devices, with no owned segments and no SAs.
-    pub(super) fn open(devices: &BTreeSet<&str>) -> io::Result<Filter> {
+    /// Creates the filter for the sides in this mode, with no owned segments and no SAs.
+    pub(super) fn open(config: &Config) -> io::Result<Filter> {
         let mut table = Table::create(TABLE)?;
-        table.commit(&Filter::content(devices))?;
+        table.commit(&Filter::content(config))?;
         let (owned, hosts) = (BTreeSet::new(), BTreeMap::new());
         Ok(Filter {
             table,
@@ -105,17 +108,30 @@ impl Filter {
     }
 
     /// Returns the content of a new table.
-    pub(super) fn content(devices: &BTreeSet<&str>) -> Vec<Change> {
+    pub(super) fn content(config: &Config) -> Vec<Change> {
         let mut changes = vec![
-            Change::Chain { name: CHAIN, hook: Hook::Prerouting },
+            Change::Chain { name: PREROUTING, hook: Hook::Prerouting },
+            Change::Target { name: CHAIN },
             Change::Set { name: OWNED, key: Key::Priority, value: None, kind: SetKind::Plain },
         ];
         for Family { hosts, sites, key, .. } in FAMILIES {
             let map = |name, kind| Change::Set { name, key, value: Some(Key::Priority), kind };
             changes.extend([map(hosts, SetKind::Plain), map(sites, SetKind::Intervals)]);
         }
-        for device in devices {
-            changes.extend(FAMILIES.iter().flat_map(|family| family.rules(device)));
+        changes.extend(FAMILIES.iter().flat_map(Family::rules));
+        // The device may also receive the frames to other multicast addresses, such as those of another cluster.
+        for side in config.shared_sides() {
+            for service in &side.addresses {
+                let mut expressions = Vec::from(Expression::device(libc::NFT_META_IIFNAME, &side.device));
+                expressions.extend([
+                    Expression::Meta(libc::NFT_META_PKTTYPE as u32),
+                    Expression::Is(vec![PACKET_MULTICAST]),
+                    Expression::Link { at: 0, len: 6 },
+                    Expression::Is(shared_mac(service.ip).to_vec()),
+                    Expression::Goto(CHAIN),
+                ]);
+                changes.push(Change::Rule { chain: PREROUTING, expressions });
+            }
         }
         changes
     }
@@ -301,22 +317,13 @@ impl Family {
         elements
     }
 
-    fn rules(&self, device: &str) -> Vec<Change> {
-        let multicast_match = || {
-            let [load, compare] = Expression::device(libc::NFT_META_IIFNAME, device);
-            vec![
-                load,
-                compare,
-                Expression::Meta(libc::NFT_META_PKTTYPE as u32),
-                Expression::Is(vec![PACKET_MULTICAST]),
-                Expression::Meta(libc::NFT_META_NFPROTO as u32),
-                Expression::Is(vec![self.protocol as u8]),
-            ]
-        };
+    fn rules(&self) -> Vec<Change> {
+        let is_family =
+            || [Expression::Meta(libc::NFT_META_NFPROTO as u32), Expression::Is(vec![self.protocol as u8])];
         let destination = || Expression::Network { at: self.destination_at, len: self.len };
         let rule = |more: Vec<Expression>| Change::Rule {
             chain: CHAIN,
-            expressions: multicast_match().into_iter().chain(more).collect(),
+            expressions: is_family().into_iter().chain(more).collect(),
         };
         let (protocol, kind) = self.echo;
         let echo = || {

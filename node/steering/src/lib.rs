@@ -107,6 +107,10 @@ pub struct Config {
 }
 
 impl Config {
+    fn shared_sides(&self) -> impl Iterator<Item = &Side> {
+        [&self.outside, &self.inside].into_iter().filter(|side| side.mode == Mode::SharedMac)
+    }
+
     /// Returns a configuration without any addresses.
     fn of_devices(tun: &str, outside: &str, inside: &str, mode: Mode) -> Config {
         let side =
@@ -190,12 +194,8 @@ impl Steering {
             return Err(fault);
         }
         sysctl::prepare(&config)?;
-        let shared = devices.iter().filter(|device| device.mode == Mode::SharedMac);
-        let shared: BTreeSet<&str> = shared.map(|device| device.link.name.as_str()).collect();
-        let filter = match shared.is_empty() {
-            true => None,
-            false => Some(Filter::open(&shared).map_err(SteeringError::filter)?),
-        };
+        let is_shared = config.shared_sides().next().is_some();
+        let filter = is_shared.then(|| Filter::open(&config)).transpose().map_err(SteeringError::filter)?;
         let routes = RouteManager::new(Netlink::open()?, config.clone());
         let mtu = check::tun_mtu(&netlink, &config, &addresses, tun.index).await?;
         let installed = Installed { netlink, tun: tun.index, ips: config.service_addresses().collect() };

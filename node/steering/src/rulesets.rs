@@ -2,7 +2,6 @@
 //!
 //! A kernel's version does not show what it accepts: distributions backport features and leave modules out.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -38,10 +37,8 @@ pub fn validate(config: Option<&Config>, lease: Duration, snat: &Snat) -> Vec<Re
         results.push(describe("verify_source", needs, false, check(Table::owned(TABLE), content)));
     }
 
-    let shared = [&config.outside, &config.inside].into_iter().filter(|side| side.mode == Mode::SharedMac);
-    let shared: BTreeSet<&str> = shared.map(|side| side.device.as_str()).collect();
-    if !shared.is_empty() {
-        let result = check(Table::owned(TABLE), Filter::content(&shared));
+    if config.shared_sides().next().is_some() {
+        let result = check(Table::owned(TABLE), Filter::content(config));
         results.push(describe("shared-mac", "nft_fib_inet and owned tables", true, result));
     }
 

@@ -178,6 +178,11 @@ fn inner_packet_enters_only_its_owners_tun() {
     for ip in SERVICE {
         env.wait_until(Duration::from_secs(5), || env.reaches(ip));
     }
+    // The next hop of this address is another cluster on the link.
+    let client = env.client.name();
+    run(&format!("ip -n {client} neigh add 192.0.2.77 lladdr 01:00:5e:40:02:4d dev eth0"));
+    run(&format!("ip -n {client} route add 10.98.0.77 via 192.0.2.77"));
+    check_inner(&env, &nodes, &[("10.98.0.77", None)]);
     let table = [
         ("10.98.0.9", Some(0)),
         ("10.98.7.9", Some(1)),
