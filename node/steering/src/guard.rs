@@ -305,13 +305,21 @@ pub(super) fn content(policy: &Policy, tun: &str) -> Vec<Change> {
 }
 
 fn read(table: &mut Table) -> io::Result<Policy> {
-    let mut policy = Policy::default();
-    for family in &FAMILIES {
-        family.add_ranges(&table.elements(family.protected)?, &mut policy.protected);
-        family.add_ranges(&table.elements(family.direct_forward)?, &mut policy.direct_forward);
-        family.add_ranges(&table.elements(family.direct_output)?, &mut policy.direct_output);
+    Ok(Policy {
+        protected: read_sets(table, FAMILIES.map(|it| it.protected))?,
+        direct_forward: read_sets(table, FAMILIES.map(|it| it.direct_forward))?,
+        direct_output: read_sets(table, FAMILIES.map(|it| it.direct_output))?,
+        ..Policy::default()
+    })
+}
+
+/// Returns the addresses in the sets `names`, which are by family.
+pub(super) fn read_sets(table: &mut Table, names: [&str; 2]) -> io::Result<Ranges> {
+    let mut ranges = Ranges::default();
+    for (family, name) in FAMILIES.iter().zip(names) {
+        family.add_ranges(&table.elements(name)?, &mut ranges);
     }
-    Ok(policy)
+    Ok(ranges)
 }
 
 impl Family {

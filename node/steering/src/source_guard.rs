@@ -15,7 +15,7 @@ use node_io::nftables::Expression::{Accept, Drop, Goto, In, NotIn};
 use node_io::nftables::{Change, Expression, Hook, SetKind, Table};
 
 use super::Config;
-use super::guard::{FAMILIES, Policy, remove_table};
+use super::guard::{FAMILIES, Policy, read_sets, remove_table};
 use super::published::PublishedPorts;
 use super::quotes::Quotes;
 use super::ranges::Ranges;
@@ -24,7 +24,8 @@ const TABLE: &str = "pontoon_source_guard";
 const FORWARD: &str = "forward";
 const OUTSIDE: &str = "outside";
 /// By family.
-const SETS: [[&str; 2]; 2] = [["protected4", "direct4"], ["protected6", "direct6"]];
+const PROTECTED: [&str; 2] = ["protected4", "protected6"];
+const DIRECT: [&str; 2] = ["direct4", "direct6"];
 
 /// What the table contains.
 #[derive(Debug, PartialEq, Eq)]
@@ -67,7 +68,10 @@ impl SourceGuard {
         let Some(sources) = sources else { return SourceGuard::remove() };
         let mut table = Table::persistent(TABLE)?;
         let is_intact = self.written.as_ref().is_some_and(|(written, rules)| {
-            *written == sources && table.describe(&[FORWARD]).is_ok_and(|found| found == *rules)
+            *written == sources
+                && table.describe(&[FORWARD]).is_ok_and(|found| found == *rules)
+                && read_sets(&mut table, PROTECTED).is_ok_and(|found| found == sources.protected)
+                && read_sets(&mut table, DIRECT).is_ok_and(|found| found == sources.direct)
         });
         if !is_intact {
             table.replace(&content(config, &sources))?;
@@ -89,7 +93,7 @@ fn content(config: &Config, sources: &Sources) -> Vec<Change> {
     content.extend(sources.quotes.rules(OUTSIDE, &[Drop]));
     content.push(rule(OUTSIDE, &[&into_tunnel, &[Accept]]));
     let mut last = Vec::new();
-    for (family, [protected, direct]) in FAMILIES.iter().zip(SETS) {
+    for ((family, protected), direct) in FAMILIES.iter().zip(PROTECTED).zip(DIRECT) {
         for (name, ranges) in [(protected, &sources.protected), (direct, &sources.direct)] {
             content.push(Change::Set { name, key: family.key, value: None, kind: SetKind::Intervals });
             content.push(Change::Put { set: name, elements: family.elements(ranges) });

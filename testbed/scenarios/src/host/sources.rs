@@ -139,6 +139,10 @@ fn forged_sources(env: &TestEnv) -> Result {
         ensure!(!is_forwarded(OTHER_CLIENT, to)?, "beside DNAT, a client's source is forwarded to {to}");
     }
 
+    world.gateway.run("nft", &["flush set inet pontoon_source_guard protected4"])?;
+    let list = || world.gateway.run("nft", &["list set inet pontoon_source_guard protected4"]);
+    wait_until!(TIMEOUT, list()?.contains("elements"), "the emptied set is not restored")?;
+
     node.kill()?;
     world.gateway.load_ruleset(&world.gateway.run("nft", &["list ruleset"])?)?;
     let node_toml = node.data_dir().with_file_name("node.toml");
