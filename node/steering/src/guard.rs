@@ -30,9 +30,12 @@ const TABLE: &str = "pontoon_guard";
 const FORWARD: &str = "forward";
 const OUTPUT: &str = "output";
 
-/// ICMPv6 types (RFC 4861, 4.3 and 4.4).
+/// ICMPv6 types (RFC 4861, 4.3 to 4.5).
 const NEIGHBOUR_SOLICITATION: u8 = 135;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
+const ICMPV6_REDIRECT: u8 = 137;
+
+pub(super) const ICMP_REDIRECT: u8 = 5;
 
 /// The sets of one address family, and the positions of the addresses in its headers.
 pub(super) struct Family {
@@ -250,10 +253,14 @@ pub(super) fn content(policy: &Policy, tun: &str) -> Vec<Change> {
         vec![Expression::Meta(libc::NFT_META_L4PROTO as u32), Expression::Is(vec![number as u8])]
     };
     let is_type = |kind| vec![Expression::Transport { at: 0, len: 1 }, Expression::Is(vec![kind])];
+    let redirect_into_tunnel = |icmp, kind| [&to_device(tun)[..], &protocol(icmp), &is_type(kind)].concat();
     let mut content = vec![
         Change::Chain { name: FORWARD, hook: Hook::Forward },
         Change::Chain { name: OUTPUT, hook: Hook::Output },
         rule(FORWARD, &to_device(tun), Expression::Accept),
+        // The kernel takes two tunnels for hosts on one link, and no sysctl of the TUN alone turns its redirects off.
+        rule(OUTPUT, &redirect_into_tunnel(libc::IPPROTO_ICMP, ICMP_REDIRECT), Expression::Drop),
+        rule(OUTPUT, &redirect_into_tunnel(libc::IPPROTO_ICMPV6, ICMPV6_REDIRECT), Expression::Drop),
         rule(OUTPUT, &to_device(tun), Expression::Accept),
         rule(OUTPUT, &to_device("lo"), Expression::Accept),
         // A peer's outer address may lie inside its own `remote_ts`.

@@ -19,7 +19,7 @@ use ipsec::spec::{PORT_IKE, PORT_NAT_T};
 use node_io::nftables::Expression::{Accept, AtLeast, AtMost, Goto, Is, Jump, Meta, Transport};
 use node_io::nftables::{Change, Expression};
 
-use super::guard::{FAMILIES, Family, Policy};
+use super::guard::{FAMILIES, Family, ICMP_REDIRECT, Policy};
 use super::ranges::{Ranges, octets};
 
 /// By family.
@@ -28,7 +28,6 @@ const CHAINS: [&str; 2] = ["errors4", "errors6"];
 const PEER_CHAINS: [&str; 2] = ["peer_errors4", "peer_errors6"];
 const OWN_CHAINS: [&str; 2] = ["own_errors4", "own_errors6"];
 
-const ICMP_REDIRECT: u8 = 5;
 /// Linux treats every ICMPv6 type up to this one as an error (RFC 4443, 2.1).
 const ICMPV6_ERROR_MAX: u8 = 127;
 /// The position of the quoted packet in an error.

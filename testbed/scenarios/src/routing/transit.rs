@@ -71,6 +71,8 @@ fn transit(env: &TestEnv, steering: &'static str) -> Result {
         })
     };
     check()?;
+    let counters = alice.machine.run("nstat", &["-as", "IcmpInRedirects"])?;
+    ensure!(!counters.contains("IcmpInRedirects"), "a client has received redirects: {counters}");
     // The client's node has seen none of its connections to the sites.
     let tracked = cluster.machine(first).run("conntrack", &["-L", "-d", LYON])?;
     ensure!(tracked.is_empty(), "{first} tracks connections to the site: {tracked}");
