@@ -66,6 +66,20 @@ pub fn next_tick(period: Duration) -> tokio::time::Sleep {
     tokio::time::sleep(period - Duration::from_nanos(phase as u64))
 }
 
+/// Delays between retries, which double from `first` to `longest`.
+#[derive(Clone, Copy, Debug)]
+pub struct Backoff {
+    pub first: Duration,
+    pub longest: Duration,
+}
+
+impl Backoff {
+    /// Returns the delay that follows `previous`, which is zero before the first.
+    pub fn after(self, previous: Duration) -> Duration {
+        previous.saturating_mul(2).max(self.first).min(self.longest)
+    }
+}
+
 /// The lowest timeout of a heartbeat: twice the round trip to a distant witness.
 const HEARTBEAT_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 

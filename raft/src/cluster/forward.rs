@@ -21,6 +21,7 @@ use crate::adapter::{MembershipWatch, Proposal};
 use crate::cluster::{Cluster, Inner};
 use crate::state::{NodeId, Outcome};
 use crate::store::Peer;
+use crate::timing::Backoff;
 use crate::transport::{Lane, LinkError, ProposalFailure, Reply, Request, TRANSFER_LEN_MIN};
 use crate::types::ProposeError;
 
@@ -115,7 +116,7 @@ async fn until_replaced(inner: &Inner, leader: NodeId) {
 struct Retry {
     until: Instant,
     pause: Duration,
-    pause_max: Duration,
+    backoff: Backoff,
     /// Reused across attempts: a new receiver would report a change immediately and never wait.
     changes: MembershipWatch,
 }
@@ -126,7 +127,7 @@ impl Retry {
         Retry {
             until,
             pause: PAUSE_MIN,
-            pause_max: inner.timing.heartbeat,
+            backoff: Backoff { first: PAUSE_MIN, longest: inner.timing.heartbeat },
             changes: inner.raft.membership_changes(),
         }
     }
@@ -141,7 +142,7 @@ impl Retry {
         // Retry after a change of leader or members, or after a pause in case a link has come up.
         self.pause = match tokio::time::timeout(left.min(self.pause), self.changes.changed()).await {
             Ok(_) => PAUSE_MIN,
-            Err(_) => (2 * self.pause).min(self.pause_max),
+            Err(_) => self.backoff.after(self.pause),
         };
         Ok(())
     }

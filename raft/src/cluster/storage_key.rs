@@ -23,6 +23,7 @@ use crate::adapter::Log;
 use crate::blocking::run_blocking;
 use crate::cluster::{COMPACTION_TIMEOUT, Cluster, Inner, WeakCluster};
 use crate::store::{LogId, StoreError, credentials};
+use crate::timing::Backoff;
 
 /// The time for which one generation of the storage key is used for sealing.
 const ROTATION_INTERVAL: Duration = Duration::from_secs(3600);
@@ -74,7 +75,7 @@ pub async fn rotate_periodically(weak: WeakCluster) {
             tracing::warn!(%why, retry_in = ?retry_delay, "storage key rotation failed; keeping the old keys");
             sleep(retry_delay).await;
             copy_time = retry_delay.clamp(copy_time, COPY_TIME);
-            retry_delay = ROTATION_INTERVAL.min(2 * retry_delay);
+            retry_delay = Backoff { first: FIRST_DELAY, longest: ROTATION_INTERVAL }.after(retry_delay);
             continue;
         }
         tracing::debug!("rotated the storage key");

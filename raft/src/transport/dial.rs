@@ -41,11 +41,10 @@ use super::tls::{VERSION, tls_reason};
 use super::wire::{NO_REQUEST, Wire};
 use crate::pki;
 use crate::state::{NodeId, addresses, supported_version};
+use crate::timing::Backoff;
 
-/// The bounds of the exponential backoff. A process exit is detected by the second attempt at the latest, and a restart
-/// within the longest delay.
-const RETRY_MIN: Duration = Duration::from_millis(5);
-const RETRY_MAX: Duration = Duration::from_millis(200);
+/// A process exit is detected by the second attempt at the latest, and a restart within the longest delay.
+const RETRY: Backoff = Backoff { first: Duration::from_millis(5), longest: Duration::from_millis(200) };
 
 /// The retry delay after either side rejected the other, which is unlikely to change soon.
 const RETRY_REJECTED: Duration = Duration::from_millis(500);
@@ -110,7 +109,7 @@ pub async fn maintain(shared: Arc<LinksContext>, lanes: Arc<Lanes>, lane: Lane) 
                 }
                 wait = match error {
                     DialError::Rejected(_) => RETRY_REJECTED,
-                    DialError::Refused | DialError::Network(_) => backoff(wait),
+                    DialError::Refused | DialError::Network(_) => RETRY.after(wait),
                 };
             }
         }
@@ -126,10 +125,6 @@ pub async fn maintain(shared: Arc<LinksContext>, lanes: Arc<Lanes>, lane: Lane) 
     }
 }
 
-fn backoff(wait: Duration) -> Duration {
-    (2 * wait).clamp(RETRY_MIN, RETRY_MAX)
-}
-
 /// The backoff for connections that end early. It is separate from that for failed attempts, which is at its maximum
 /// after a member's restart and would hide a second exit of its process for longer than the suspect timeout.
 #[derive(Default)]
@@ -140,7 +135,7 @@ impl Flaps {
     fn delay_after(&mut self, lifetime: Duration) -> Duration {
         let (delay, next) = match lifetime >= STABLE_AFTER {
             true => (Duration::ZERO, Duration::ZERO),
-            false => (self.0, backoff(self.0)),
+            false => (self.0, RETRY.after(self.0)),
         };
         self.0 = next;
         delay

@@ -13,6 +13,7 @@ use ipsec::types::Segment;
 use node_observe::Observe;
 use raft::Cluster;
 use raft::state::NodeId;
+use raft::timing::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -29,8 +30,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// After a failed push, the node gets none for this long, so that it does not delay those to the others.
 const PUSH_PAUSE: Duration = Duration::from_secs(20);
 
-/// The delay before a failed copy is repeated doubles from the first value to the second.
-const COPY_RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(300));
+/// The delay before a failed copy is repeated.
+const COPY_RETRY: Backoff = Backoff { first: Duration::from_millis(500), longest: Duration::from_secs(300) };
 
 #[derive(Clone)]
 pub(super) struct Exchange {
@@ -105,7 +106,7 @@ impl Exchange {
     }
 
     async fn copy_from_all(&self) {
-        let (mut done, mut delay, mut is_reconciled) = (BTreeSet::new(), COPY_RETRY.0, false);
+        let (mut done, mut delay, mut is_reconciled) = (BTreeSet::new(), COPY_RETRY.first, false);
         loop {
             let due =
                 self.history.read(|store| Ok(store.state.copy_from.map(|from| (from, store.copies_due))));
@@ -127,7 +128,7 @@ impl Exchange {
                 }
             }
             tokio::time::sleep(delay).await;
-            delay = (2 * delay).min(COPY_RETRY.1);
+            delay = COPY_RETRY.after(delay);
         }
     }
 

@@ -32,6 +32,7 @@ use ipsec::rate::Shares;
 use node_config::active::CurrentGateway;
 use node_observe::Observe;
 use parking_lot::Mutex;
+use raft::timing::Backoff;
 use tokio::net::UdpSocket;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -43,9 +44,8 @@ const ACCESS_REQUESTS_MAX: u64 = 512;
 /// Maximum concurrent Accounting-Requests of one section. A takeover causes many at once.
 const ACCOUNTING_REQUESTS_MAX: usize = 64;
 
-/// Delay before an accounting request is retried on all servers. It doubles after each round.
-const ACCOUNTING_BACKOFF_MIN: Duration = Duration::from_secs(1);
-const ACCOUNTING_BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// Delay before an accounting request is retried on all servers.
+const ACCOUNTING_RETRY: Backoff = Backoff { first: Duration::from_secs(1), longest: Duration::from_secs(60) };
 
 /// An accounting request for an older event is dropped. This bounds the queue while the servers are silent.
 pub const ACCOUNTING_AGE_MAX: Duration = Duration::from_secs(3_600);
@@ -147,7 +147,7 @@ impl RadiusClient {
         event_at: Instant,
         retry_for: Duration,
     ) -> bool {
-        let mut wait = ACCOUNTING_BACKOFF_MIN;
+        let mut wait = ACCOUNTING_RETRY.first;
         let pending = self.pending(radius);
         loop {
             // The semaphore is never closed.
@@ -175,7 +175,7 @@ impl RadiusClient {
                 return false;
             }
             tokio::time::sleep(wait).await;
-            wait = (2 * wait).min(ACCOUNTING_BACKOFF_MAX);
+            wait = ACCOUNTING_RETRY.after(wait);
         }
     }
 

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::fetch::{self, Fetched, LIMITS, Validators};
-use super::sources::{BACKOFF_MAX, Failure, PAUSE, Requests, Source};
+use super::sources::{Failure, PAUSE, RETRY, Requests, Source};
 use super::{Shared, ldap, share};
 
 /// A CRL is downloaded again after its validity period divided by `REFRESH_DIVISOR`, clamped to these bounds.
@@ -112,7 +112,7 @@ pub(super) fn record(shared: &Shared, url: &str, result: Outcome, now: Instant) 
         }
         Err(why) => {
             let longest =
-                row.cached.as_ref().map_or(BACKOFF_MAX, |it| longest_pause(&it.list, shared.now_s()));
+                row.cached.as_ref().map_or(RETRY.longest, |it| longest_pause(&it.list, shared.now_s()));
             row.requests.on_failure(Failure::new(since, why.clone(), None), longest, now);
             row.report(&shared.observe, url, why);
         }

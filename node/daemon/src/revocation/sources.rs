@@ -17,14 +17,14 @@ use crypto::certificate::{Certificate, Coverage, IssuerId, PathLink, PathRules, 
 use ipsec::policy::{CrlSource, Gateway};
 use node_config::crl_cache::{CachedCrl, CrlCache};
 use node_observe::{Event, Observe};
+use raft::timing::Backoff;
 use tokio::time::Instant;
 
 use super::fetch::Validators;
 
 /// The first retry delay after a failure, and the least time between two events about one source.
 pub(super) const PAUSE: Duration = Duration::from_secs(10);
-/// The retry delay doubles with each failure, up to this.
-pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(900);
+pub(super) const RETRY: Backoff = Backoff { first: PAUSE, longest: Duration::from_secs(900) };
 /// The time for which a certificate without a status counts, and that after an apply, which has the tunnels checked again.
 const UNANSWERED_MEMORY: [Duration; 2] = [Duration::from_secs(600), Duration::from_secs(60)];
 const UNANSWERED_MAX: usize = 1_024;
@@ -317,7 +317,7 @@ impl Requests {
         self.failure = Some(Failure { since, ..failure });
         if self.next <= now {
             self.next = now + self.backoff.min(longest);
-            self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
+            self.backoff = RETRY.after(self.backoff);
         }
     }
 }

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use ipsec::types::Segment;
 use parking_lot::Mutex;
+use raft::timing::Backoff;
 
-/// The bounds of the delay from the second failure on. At the upper one, the epochs last for 30 years.
-const DELAY_MIN: Duration = Duration::from_millis(100);
-const DELAY_MAX: Duration = Duration::from_secs(60);
+/// The delay from the second failure on. With the longest, the epochs last for 30 years.
+const DELAY: Backoff = Backoff { first: Duration::from_millis(100), longest: Duration::from_secs(60) };
 
 /// The time after which a failure is forgotten.
-const MEMORY: Duration = DELAY_MAX.saturating_mul(2);
+const MEMORY: Duration = DELAY.longest.saturating_mul(2);
 
 /// The last failure of each segment's actor, and the delay that followed it.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ impl Restarts {
     pub fn record_failure(&self, segment: Segment, now: Instant) -> Duration {
         let mut failures = self.0.lock();
         let recent = failures.get(&segment).filter(|(at, _)| now - *at < MEMORY);
-        let delay = recent.map_or(Duration::ZERO, |(_, delay)| (2 * *delay).clamp(DELAY_MIN, DELAY_MAX));
+        let delay = recent.map_or(Duration::ZERO, |(_, delay)| DELAY.after(*delay));
         failures.insert(segment, (now, delay));
         delay
     }

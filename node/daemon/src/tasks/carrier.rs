@@ -15,14 +15,14 @@ use std::time::{Duration, Instant};
 use node_config::active::CurrentGateway;
 use raft::Cluster;
 use raft::state::Command;
+use raft::timing::Backoff;
 use tokio::sync::watch;
 
 use crate::cluster::member_watch::MemberWatch;
 
-/// Time for which the node must be free of faults before it takes segments again.
-const HOLD_DOWN: Duration = Duration::from_secs(1);
-/// It doubles, up to `HOLD_DOWN_MAX`, for a fault within `RELAPSE` after its end.
-const HOLD_DOWN_MAX: Duration = Duration::from_secs(8);
+/// Time for which the node must be free of faults before it takes segments again. It grows with each fault within
+/// `RELAPSE` after its end.
+const HOLD_DOWN: Backoff = Backoff { first: Duration::from_secs(1), longest: Duration::from_secs(8) };
 const RELAPSE: Duration = Duration::from_secs(5);
 
 /// Interval at which the replicated flag is compared with the local state.
@@ -77,7 +77,7 @@ impl Debounce {
         if impaired {
             if !self.cut_off {
                 let is_relapse = self.recovered_at.is_some_and(|at| now < at + self.hold_down + RELAPSE);
-                self.hold_down = if is_relapse { HOLD_DOWN_MAX.min(2 * self.hold_down) } else { HOLD_DOWN };
+                self.hold_down = if is_relapse { HOLD_DOWN.after(self.hold_down) } else { HOLD_DOWN.first };
             }
             self.cut_off = true;
             self.recovered_at = None;
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn fault_applies_immediately_and_recovery_after_hold_down() {
         let (mut debounce, start) = (Debounce::default(), Instant::now());
-        let steady = HOLD_DOWN.as_millis() as u64;
+        let steady = HOLD_DOWN.first.as_millis() as u64;
         for (at, impaired, cut_off) in [
             (0, false, false),
             (10, true, true),

@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use node_observe::{HealthCode, Observe};
+use raft::timing::Backoff;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::tasks::hook_runner::{HookRunner, TIMEOUT};
 
-/// The delay after the first failure. It doubles with each further one.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+const RETRY: Backoff = Backoff { first: Duration::from_millis(500), longest: TIMEOUT };
 
 /// Runs the hooks whenever this node becomes the holder, and kills them when it no longer is.
 pub async fn run(
@@ -37,7 +37,7 @@ pub async fn run(
 }
 
 async fn until_success(hooks: &mut HookRunner, observe: &Observe) {
-    let mut delay = RETRY_DELAY;
+    let mut delay = RETRY.first;
     loop {
         let failure = hooks.attempt().await.err();
         observe.check(HealthCode::HookFailed, failure.is_some(), || failure.clone().unwrap_or_default());
@@ -45,6 +45,6 @@ async fn until_success(hooks: &mut HookRunner, observe: &Observe) {
             return tracing::info!("the hooks have moved the service addresses to this node");
         }
         sleep(delay).await;
-        delay = TIMEOUT.min(delay * 2);
+        delay = RETRY.after(delay);
     }
 }
