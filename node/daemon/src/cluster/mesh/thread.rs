@@ -184,9 +184,9 @@ impl MeshLoop {
     /// Runs until the last handle is dropped. A socket error exits the process, which could otherwise stay up without
     /// serving.
     pub(super) fn run(mut self, poller: &Poller) {
-        // Linux applies this to the calling thread. It needs CAP_SYS_NICE or RLIMIT_NICE, which the unit sets.
+        // Linux applies this to the calling thread. It needs RLIMIT_NICE, which the unit sets.
         if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
-            tracing::debug!(%error, "the probes run at normal priority");
+            tracing::info!(%error, "the probes run at normal priority; an RLIMIT_NICE of {} raises it", 20 - NICENESS);
         }
         if let Err(error) = self.poll_loop(poller) {
             tracing::error!(%error, "cannot receive datagrams from other nodes");
