@@ -8,7 +8,7 @@
 //! | file | purpose |
 //! |---|---|
 //! | `table` | the installed Child SAs, and which of them may send |
-//! | `child` | one Child SA |
+//! | `child`, `install` | one Child SA, and the parameters for installing it |
 //! | `inbound`, `outbound` | batch processing in each direction |
 //! | `replay`, `checkpoint` | the anti-replay window, and the copies of its edge |
 //! | `block` | the sequence numbers that may be sent |
@@ -51,6 +51,7 @@ mod fragments;
 mod group_counters;
 mod icmp_error;
 mod inbound;
+mod install;
 mod mss;
 mod nesting;
 mod outbound;
@@ -74,8 +75,9 @@ pub use fragments::FragmentTracker;
 pub use group_counters::{GroupCounters, Volume};
 pub use icmp_error::{IcmpError, quotes_packet};
 pub use inbound::{Arrival, Origin};
+pub use install::{Install, Replay};
 pub use outbound::Sealer;
 pub use routes::{Prefix, Routes};
 pub use selection::{Selection, Sources};
-pub use table::{ChildIndex, Event, Install, Replay, Sites, Table, TableError};
+pub use table::{ChildIndex, Event, Sites, Table, TableError};
 pub use too_big::{QuotedHeader, TooBig};
