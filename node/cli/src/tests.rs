@@ -167,6 +167,7 @@ fn upgrade_output_states_it_is_irreversible() {
     assert_eq!(
         text(1, 2),
         "cluster version raised from 1 to 2: its new features are now enabled\n\
+         next:  `pontoon config apply` with your current file starts the new rules of the configuration\n\
          undo:  not possible; nodes with an older pontoon are no longer admitted\n"
     );
 }

@@ -20,6 +20,7 @@ pub fn text(upgraded: &Upgraded) -> String {
         }
         false => format!(
             "cluster version raised from {from} to {to}: its new features are now enabled\n\
+             next:  `pontoon config apply` with your current file starts the new rules of the configuration\n\
              undo:  not possible; nodes with an older pontoon are no longer admitted\n"
         ),
     }

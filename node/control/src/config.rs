@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crypto::certificate::{PathRules, Revocations};
-use ipsec::policy::{Dialect, Gateway};
+use ipsec::policy::{Connection, Dialect, Gateway};
 use node_api as api;
 use node_api::error::{Exit, UserError};
 use node_api::text::abridged;
@@ -160,9 +160,15 @@ fn new_rules_notice(previous: u64, current: &GatewaySource, gateway: &Gateway) -
         Dialect::V5 => 5,
         Dialect::V6 => 6,
     };
+    let is_checked_rarely = |it: &Connection| it.dpd_idle.is_for_nat_clients && !it.pools.is_empty();
+    let liveness = if current.dialect() < Dialect::V6 && gateway.connections.iter().any(is_checked_rarely) {
+        ", by which idle clients behind a NAT are checked every 5 minutes unless their connection sets dpd"
+    } else {
+        ""
+    };
     (previous > 0 && current.dialect() < gateway.dialect).then(|| {
         format!(
-            "from this revision on, the configuration is read by the rules of cluster version {version}; see \
+            "from this revision on, the configuration is read by the rules of cluster version {version}{liveness}; see \
              docs/operate/upgrades.md"
         )
     })

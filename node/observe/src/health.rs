@@ -76,7 +76,7 @@ health_codes! {
     NodeDown, "node-down", Warning, "start the node; while a majority is up, `pontoon members remove NODE` removes it";
     NodeCutOff, "node-cut-off", Warning, "run `pontoon status` on that node, and correct what it reports";
     NodeFaulty, "node-faulty", Warning, "repair the reported disk or link, and stop no other node until then";
-    LinkFaulty, "link-faulty", Warning, "repair the reported link; until then relayed packets may take a detour or be lost, and segments cannot move over it";
+    LinkFaulty, "link-faulty", Warning, "repair the reported link, or below 2 Mbit/s use the profile wan; until then relayed packets may take a detour or be lost, and segments cannot move over it";
     PathDown, "path-down", Warning, "repair the network of that address: its cable, switch, route or firewall; the other paths carry the traffic meanwhile";
     CheckFailed, "check-failed", Warning, "restore a missing route; for lost probes, check the switch port and its MTU; after a deliberate change, delete the file `checks` in data_dir and restart the node";
     Unreachable, "unreachable", Warning, "check `advertise` in node.toml, and that routes and firewalls pass its port between the nodes over TCP and UDP";
