@@ -24,8 +24,9 @@ use super::directory::Directory;
 use super::message::WorkerCommand;
 use super::worker_core::WorkerCore;
 
-/// IKE SAs installed per millisecond without a packet that needs them: about a fifth of the worker's time.
-const INSTALLS_PER_MS: usize = 32;
+/// IKE SAs installed per millisecond without a packet that needs them: about a tenth of the worker's time. All workers begin
+/// together, and must leave the processors to the rest of the takeover.
+const INSTALLS_PER_MS: usize = 8;
 
 /// The IKE SAs of a segment at the start of an epoch. The results never change.
 pub trait InheritedSas: fmt::Debug + Send + Sync {

@@ -76,7 +76,7 @@ fn inbound_packet_installs_only_its_sa_and_is_accepted_once() {
     env.run_once();
     assert_eq!((env.inside.take(), installed(&env)), (vec![upstream(101)], 1));
 
-    assert_eq!((finish(&mut env), installed(&env)), (4, COUNT as usize));
+    assert_eq!((finish(&mut env), installed(&env)), (13, COUNT as usize));
     env.receive_outer(&packets[1]);
     assert_eq!((env.inside.take().len(), env.dropped(DropReason::Replay)), (0, 2));
 }
