@@ -7,7 +7,7 @@
 //! |---|---|
 //! | changed ones | in the next two rounds to the standby, in the next two broadcasts to the others |
 //! | all of a segment | twice, when its placement changes or the recipient has restarted or reconnected |
-//! | all, segment by segment | at a fixed rate, in case both datagrams were lost |
+//! | all, segment by segment | at a fixed rate, in case both datagrams were lost; old ones only in some passes |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -25,8 +25,12 @@ pub(super) const BROADCAST_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum interval at which an unchanged checkpoint is resent.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A broadcast resends whole segments until it has this many unchanged checkpoints.
+/// A broadcast refreshes whole segments until they have this many checkpoints.
 const REFRESH_PER_BROADCAST: usize = 500;
+
+/// A checkpoint that is older than this has been in at least two passes of the refresh, and is then only in every `FULL_PASS`th.
+const RECENT_S: u16 = 60;
+const FULL_PASS: u64 = 8;
 
 /// A round takes whole segments from the queue until it has this many checkpoints, which fit a socket's buffer.
 const QUEUED_PER_ROUND: usize = 2_000;
@@ -70,6 +74,7 @@ pub(super) struct Schedule {
     next_refresh: Instant,
     /// The segments that the running refresh has yet to send.
     unrefreshed: Vec<Segment>,
+    passes: u64,
 }
 
 impl Schedule {
@@ -82,6 +87,7 @@ impl Schedule {
             next_broadcast: now,
             next_refresh: now + REFRESH_INTERVAL,
             unrefreshed: Vec::new(),
+            passes: 0,
         }
     }
 
@@ -156,13 +162,17 @@ impl Schedule {
     fn refresh(&mut self, checkpoints: &ReplayCheckpoints, now: Instant) -> Vec<Checkpoint> {
         if self.unrefreshed.is_empty() && now >= self.next_refresh {
             (self.unrefreshed, self.next_refresh) = (Segment::all().collect(), now + REFRESH_INTERVAL);
+            self.passes += 1;
         }
-        let mut unchanged = Vec::new();
-        while unchanged.len() < REFRESH_PER_BROADCAST
+        let age_s = if self.passes.is_multiple_of(FULL_PASS) { u16::MAX } else { RECENT_S };
+        let (mut unchanged, mut visited) = (Vec::new(), 0);
+        while visited < REFRESH_PER_BROADCAST
             && let Some(segment) = self.unrefreshed.pop()
         {
             if self.targets(segment, now).next().is_some() {
-                unchanged.extend(checkpoints.lock().of_segment(segment));
+                let (recent, all) = checkpoints.lock().recent_of_segment(segment, age_s);
+                unchanged.extend(recent);
+                visited += all;
             }
         }
         unchanged

@@ -109,6 +109,19 @@ impl Table {
         slots.values().map(|&slot| self.entries[slot as usize].checkpoint).collect()
     }
 
+    /// Like `of_segment`, for those that have advanced in the last `age_s` seconds. Also returns the number of all.
+    pub fn recent_of_segment(&self, segment: Segment, age_s: u16) -> (Vec<Checkpoint>, usize) {
+        let (slots, now_s) = (&self.segments[usize::from(segment.0)], wrapping_seconds());
+        let entries = slots.values().map(|&slot| &self.entries[slot as usize]);
+        let recent = entries.filter(|entry| now_s.wrapping_sub(entry.raised_s) <= age_s);
+        (recent.map(|entry| entry.checkpoint).collect(), slots.len())
+    }
+
+    #[cfg(test)]
+    pub fn age_all(&mut self, seconds: u16) {
+        self.entries.iter_mut().for_each(|entry| entry.raised_s = entry.raised_s.wrapping_sub(seconds));
+    }
+
     /// Raises checkpoints, and lists those that have advanced for `readers`.
     pub fn raise(&mut self, edges: impl Iterator<Item = Checkpoint>, readers: &[Reader]) {
         let now_s = wrapping_seconds();

@@ -108,3 +108,12 @@ fn idle_checkpoints_are_resent_at_a_fixed_rate() {
     }
     assert_eq!(sent, all().collect());
 }
+
+#[test]
+fn old_checkpoint_is_resent_less_often() {
+    let mut fixture = Fixture::new(ME);
+    fixture.add_idle([A].into_iter());
+    assert_eq!(fixture.run(16 * 200), [16, 16]);
+    fixture.checkpoints.lock().age_all(RECENT_S + 1);
+    assert_eq!(fixture.run(16 * 200), [2, 2]);
+}
