@@ -62,8 +62,13 @@ pub fn transfer_time(bytes: usize) -> Duration {
 /// Sleeps until UTC is a multiple of `period`, and never longer than `period`. Waking a thread costs more than most
 /// periodic checks do, and those that wait in this way share their wake-ups.
 pub fn next_tick(period: Duration) -> tokio::time::Sleep {
+    tokio::time::sleep(until_tick(period))
+}
+
+/// Returns the time until `next_tick` would end, which is never zero.
+pub fn until_tick(period: Duration) -> Duration {
     let phase = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() % period.as_nanos();
-    tokio::time::sleep(period - Duration::from_nanos(phase as u64))
+    period - Duration::from_nanos(phase as u64)
 }
 
 /// Delays between retries, which double from `first` to `longest`.

@@ -10,7 +10,7 @@ use ipsec::ike::{Decision, Event};
 use super::commits::{CommitOutcome, commit};
 use super::*;
 
-/// The time for which the response to a peer's check waits for a shared entry. No common client retransmits before 500 ms.
+/// The longest time for which the response to a peer's check waits for a shared entry. No common client retransmits before 500 ms.
 const RESPONSE_WAIT: Duration = Duration::from_millis(200);
 
 /// Returns whether the decision changes only the window, and reports nothing but a counter.
@@ -20,7 +20,8 @@ pub(super) fn is_suitable(Decision { change, events, .. }: &Decision) -> bool {
 
 impl SegmentActor {
     pub(super) fn commit_window(&mut self, Decision { change, replies, events, may_wait }: Decision) {
-        let patience = if may_wait { RESPONSE_WAIT } else { Duration::ZERO };
+        // The entries of all nodes are due together, so that they share messages and flushes too.
+        let patience = if may_wait { raft::timing::until_tick(RESPONSE_WAIT) } else { Duration::ZERO };
         let (spi, cluster) = (change.spi, self.context.cluster.clone());
         self.uncommitted.insert(spi);
         self.meters.cancel_removal(spi);
