@@ -1,4 +1,5 @@
 //! The headline table of the README and the manual: parts of `handover`, `ha` and `scale`, all with default settings.
+//! The clients of `scale` send liveness checks, which is the worse of its two crowds.
 //!
 //! `--publish` replaces the table in both pages, and the plots in `docs/figures`.
 
@@ -39,7 +40,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     };
     let outages = handover::run(env, &with(10, None, &[]))?;
     let traffic = ha::run(env, &with(3, Some(2), &["offloads", "wire"]))?;
-    let sizes = scale::run(env, &with(3, Some(3), &[]))?;
+    let sizes = scale::run(env, &with(3, Some(3), &[scale::CHECKING]))?;
 
     let mut table = Table::new("headline figures", &["figure", "median", "worst"]);
     for (label, case) in OUTAGES {

@@ -50,7 +50,7 @@ const AFTER_SETUPS: Duration = Duration::from_secs(60);
 const DPD_IDLE_S: u32 = 300;
 
 const DEFAULTS: &str = "defaults";
-const CHECKING: &str = "checking";
+pub const CHECKING: &str = "checking";
 const HISTORY: &str = "history";
 const NO_HISTORY: &str = "no-history";
 const DPD: &str = "dpd";
