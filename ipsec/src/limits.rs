@@ -61,6 +61,8 @@ pub mod login {
     pub const DUPLICATES_MAX: usize = super::REOPENED_MAX + 1;
     /// The time that a login beyond the limit has to request its first Child SA. strongSwan repeats a request after 4 s.
     pub const FIRST_CHILD_MS: u64 = 6_000;
+    /// The time in which a rarely checked peer must answer a check, before `max_tunnels` takes it for the longest silent one.
+    pub const RIVAL_CHECK_MS: u64 = 2_000;
     /// The age up to which a new owner counts a login again. It exceeds the longest login, and spares a takeover the others.
     pub const RECOUNTED_MS: u64 = 10 * 60_000;
 }

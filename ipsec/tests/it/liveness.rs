@@ -150,25 +150,33 @@ fn unanswered_packet_ends_the_idle_interval() {
 
 #[test]
 fn tunnel_limit_closes_the_dead_tunnel_and_not_the_idle_one() {
-    let mut lab = Lab::new();
-    let connection = &mut lab.gateway.connections[0];
-    (connection.dpd_idle, connection.unique, connection.max_tunnels) = (RARELY, Unique::Never, 2);
-    let device = |number: u8| {
-        let mut config = client_config("alice");
-        config.local.set_ip([198, 51, 100, number].into());
-        config.local_nat_t.set_ip(config.local.ip());
-        config
-    };
-    let mut idle = [lab.connect(device(1))];
-    let idle_spi = lab.only().spi;
-    answer(&mut lab, &mut idle, 5 * DPD_MS);
-    drop(lab.connect(device(2)));
-    answer(&mut lab, &mut idle, DPD_MS + 5_000);
-    lab.connect(device(3));
-    answer(&mut lab, &mut idle, 1_000);
-    let established = lab.records.values().filter(|it| it.phase == ipsec::record::Phase::Established);
-    let established = Vec::from_iter(established.map(|it| it.spi));
-    assert!(established.len() == 2 && established.contains(&idle_spi), "{established:?}");
+    // Whether the first device is the dead one, and the time between the second login and the third.
+    for (is_first_dead, pause_ms) in [(false, DPD_MS + 5_000), (false, 3_000), (true, 3_000)] {
+        let mut lab = Lab::new();
+        let connection = &mut lab.gateway.connections[0];
+        (connection.dpd_idle, connection.unique, connection.max_tunnels) = (RARELY, Unique::Never, 2);
+        let device = |number: u8| {
+            let mut config = client_config("alice");
+            config.local.set_ip([198, 51, 100, number].into());
+            config.local_nat_t.set_ip(config.local.ip());
+            config
+        };
+        let mut first = [lab.connect(device(1))];
+        let first_spi = lab.only().spi;
+        answer(&mut lab, &mut first, 5 * DPD_MS + 5_000);
+        let second = [lab.connect(device(2))];
+        let mut alive = if is_first_dead { second } else { first };
+        answer(&mut lab, &mut alive, pause_ms);
+        lab.connect(device(3));
+        answer(&mut lab, &mut alive, 3_000);
+        let established = lab.records.values().filter(|it| it.phase == ipsec::record::Phase::Established);
+        let established = Vec::from_iter(established.map(|it| it.spi));
+        assert_eq!(
+            (established.len(), established.contains(&first_spi)),
+            (2, !is_first_dead),
+            "{pause_ms} ms"
+        );
+    }
 }
 
 #[test]

@@ -7,6 +7,8 @@
 //! The count follows the commit, because logins in different segments do not see each other before. Several may then find the
 //! same excess, so each change requires the count from which it was decided. Only the owner of an IKE SA knows when its peer
 //! was last heard, so the caller asks the owners.
+//!
+//! With `dpd_idle`, a long silence may only mean that the peer was not checked. It then gets a check, and the owners are asked again.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,8 +18,9 @@ use super::networks::{has_same_networks, siblings_max};
 use super::{has_overtaken, is_on_same_path};
 use crate::ike::diagnosis::{Cause, Failure};
 use crate::ike::terminate::closing_steps;
-use crate::ike::{Action, Context, Endpoint};
-use crate::limits::login::{COMPARED_MAX, FIRST_CHILD_MS, RECOUNTED_MS};
+use crate::ike::{Action, Context, Endpoint, NoticeKind};
+use crate::limits::login::{COMPARED_MAX, FIRST_CHILD_MS, RECOUNTED_MS, RIVAL_CHECK_MS};
+use crate::limits::short_check::PER_LOGIN;
 use crate::policy::Unique;
 use crate::record::{CloseReason, IkeRecord, Phase, Step};
 use crate::types::{Millis, Spi};
@@ -36,9 +39,16 @@ pub(in crate::ike) enum Count {
     Childless,
     /// From this time. A login without a Child SA (RFC 6023) first gets the time to request one.
     Due(Millis),
-    Asked,
+    Asked {
+        is_after_checks: bool,
+    },
     /// The milliseconds of silence of the other IKE SAs, as far as their owners have answered.
-    Known(BTreeMap<Spi, u64>),
+    Known {
+        silence_ms: BTreeMap<Spi, u64>,
+        is_after_checks: bool,
+    },
+    /// Until this time, the peers that were not checked for long can answer a check.
+    Checking(Millis),
 }
 
 /// The order in which logins are closed. The one that decides closes none after itself.
@@ -64,9 +74,9 @@ impl Count {
     /// Returns the time for the next step.
     pub fn due_at(&self) -> Millis {
         match self {
-            Count::Done | Count::Childless | Count::Asked => Millis(u64::MAX),
-            Count::Due(at) => *at,
-            Count::Known(_) => Millis(0),
+            Count::Done | Count::Childless | Count::Asked { .. } => Millis(u64::MAX),
+            Count::Due(at) | Count::Checking(at) => *at,
+            Count::Known { .. } => Millis(0),
         }
     }
 }
@@ -95,7 +105,8 @@ impl Endpoint {
     /// Takes the results of `silence_ms` for a `SilenceQuery`. Those of unreachable owners may be missing.
     pub fn silence_known(&mut self, spi: Spi, silence_ms: BTreeMap<Spi, u64>) {
         if let Some(sa) = self.sas.get_mut(&spi) {
-            sa.count = Count::Known(silence_ms);
+            let is_after_checks = matches!(sa.count, Count::Asked { is_after_checks: true });
+            sa.count = Count::Known { silence_ms, is_after_checks };
             sa.wake();
         }
     }
@@ -120,16 +131,17 @@ impl Endpoint {
             }
             // A login that does not work closes no tunnel.
             _ if record.children.is_empty() => None,
-            Count::Known(known) => Some(known),
-            _ => {
-                sa.count = Count::Asked;
+            Count::Known { silence_ms, .. } => Some(silence_ms),
+            count => {
+                sa.count = Count::Asked { is_after_checks: matches!(count, Count::Checking(_)) };
                 let others = all.iter().map(|other| other.spi).collect();
                 return Some(Action::QuerySilence(SilenceQuery { spi: record.spi, others }));
             }
         };
         // Without an answer: the peer was there at its login, and would be gone if it had failed a liveness check.
-        let dpd_ms = ctx.gateway.connection(&record.connection).map(|it| it.dpd_ms).filter(|ms| *ms > 0);
-        let assumed_ms = |it: &IkeRecord| ctx.utc.since(it.established_at).min(dpd_ms.unwrap_or(u64::MAX));
+        let connection = ctx.gateway.connection(&record.connection);
+        let dpd_ms = connection.map(|it| it.dpd_ms).filter(|ms| *ms > 0).unwrap_or(u64::MAX);
+        let assumed_ms = |it: &IkeRecord| ctx.utc.since(it.established_at).min(dpd_ms);
         let silence_ms = |it: &IkeRecord| {
             known.and_then(|known| known.get(&it.spi).copied()).unwrap_or_else(|| assumed_ms(it))
         };
@@ -142,6 +154,16 @@ impl Endpoint {
         };
         all.push(record.clone());
         all.sort_by_key(|it| (class(it), Reverse(silence_ms(it)), it.established_at));
+        let may_check = matches!(sa.count, Count::Known { is_after_checks: false, .. })
+            && connection.is_some_and(|it| it.dpd_idle.ms > 0);
+        let is_unchecked =
+            |it: &&Arc<IkeRecord>| may_check && class(it) == Class::Older && silence_ms(it) > dpd_ms;
+        if all.iter().take(excess).any(|it| is_unchecked(&it)) {
+            let unchecked = all.iter().filter(is_unchecked).take(PER_LOGIN);
+            unchecked.for_each(|it| self.starts.notify(it, NoticeKind::Check));
+            sa.count = Count::Checking(ctx.now.after(RIVAL_CHECK_MS));
+            return None;
+        }
         all.truncate(excess);
 
         let guard = ctx.view.can_require_logins().then(|| Step::RequireLogins(ctx.view.logins(record)));
