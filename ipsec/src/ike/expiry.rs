@@ -1,4 +1,5 @@
-//! The hard lifetime of Child SAs (RFC 4301, 4.4.2.1), which an outage can outlast.
+//! The hard lifetime of Child SAs (RFC 4301, 4.4.2.1), which an outage can outlast. A Child SA that the peer has lost
+//! (RFC 7296, 2.25) is replaced in the same way.
 //!
 //! ```text
 //!   expired ─> Closing, request a new Child SA ─┬─ created ─> Delete the old one
@@ -11,7 +12,7 @@
 use std::sync::Arc;
 
 use crate::policy::Connection;
-use crate::record::{ChildPhase, CloseReason, IkeRecord, Phase, Step};
+use crate::record::{ChildPhase, ChildRecord, CloseReason, IkeRecord, Phase, Step};
 use crate::types::{ChildSpi, Millis, Spi};
 use crate::wire::{NotifyType, Payloads};
 
@@ -39,13 +40,10 @@ impl Endpoint {
         ending: &[(ChildSpi, CloseReason)],
         ctx: &mut Context<'_>,
     ) -> Option<Action> {
-        let why = CloseReason::Expired;
-        let expired: Vec<_> =
-            record.children.iter().filter(|it| ending.contains(&(it.spi_in, why))).collect();
-        if expired.is_empty() || is_repaired(record, ctx) {
-            return None;
-        }
-        for old in expired {
+        let lapsed = ending.iter().filter(|(_, why)| is_lapse(*why));
+        let lapsed: Vec<_> = lapsed.filter_map(|&(spi_in, why)| Some((record.child(spi_in)?, why))).collect();
+        let &(_, first_why) = lapsed.first().filter(|_| !is_repaired(record, ctx))?;
+        for (old, why) in lapsed {
             let lifetime = self.sas.get(&record.spi)?.timers.children.get(&old.spi_in)?;
             // It may be closing already, because it has expired while a request was outstanding.
             let is_replaced = record.children.iter().any(|it| it.replaces == Some(old.spi_in));
@@ -61,6 +59,7 @@ impl Endpoint {
         if ending.len() < record.children.len() {
             return None;
         }
+        let why = if first_why == CloseReason::Expired { first_why } else { CloseReason::Refused };
         self.request_with(record, closing_steps(record, why), delete_ike(), ctx)
     }
 
@@ -76,9 +75,7 @@ impl Endpoint {
         let is_unknown = response.has_notify(NotifyType::CHILD_SA_NOT_FOUND);
         let is_last = match &record.children[..] {
             [] => self.sas.get(&record.spi)?.timers.expired_child == Some(old),
-            [only] if only.phase == (ChildPhase::Closing { why: CloseReason::Expired }) => {
-                is_unknown && only.spi_in == old
-            }
+            [only] if has_lapsed(only) => is_unknown && only.spi_in == old,
             [_] => is_unknown && self.expired_children(record.spi, ctx.now) == [old],
             _ => false,
         };
@@ -87,6 +84,16 @@ impl Endpoint {
             ..Conclusion::default()
         })
     }
+}
+
+/// Returns whether the Child SA has stopped although neither side meant to end it.
+pub(super) fn has_lapsed(child: &ChildRecord) -> bool {
+    matches!(child.phase, ChildPhase::Closing { why } if is_lapse(why))
+}
+
+/// A Delete removes a Child SA at once, so one that closes for `PeerDeleted` was lost without one.
+fn is_lapse(why: CloseReason) -> bool {
+    matches!(why, CloseReason::Expired | CloseReason::PeerDeleted)
 }
 
 /// Returns whether `initiator` requests the missing Child SAs of this IKE SA.

@@ -21,7 +21,7 @@ use crate::wire::{ExchangeType, Notify, NotifyType, Payload, Payloads};
 use super::create_child::{AcceptedChild, RequestedChild, child_from_response};
 use super::diagnosis::child::Requested;
 use super::exchange::{Conclusion, OutgoingRequest, RequestOutcome, ours_survives};
-use super::expiry::is_repaired;
+use super::expiry::{has_lapsed, is_repaired};
 use super::follow_up::keyed_child;
 use super::informational::{being_deleted, delete_children};
 use super::ke_retry::other_child_group;
@@ -184,13 +184,21 @@ impl Endpoint {
         let failed =
             Event::rekey_failed(record, Some(old), RekeyFailure::RefusedByPeer(error.kind), ctx.gateway);
         if error.kind == NotifyType::CHILD_SA_NOT_FOUND {
-            if old.phase == ChildPhase::Live && !is_repaired(record, ctx) {
-                // Like an expired one, it stops and stays as the template for a new Child SA.
-                let phase = ChildPhase::Closing { why: CloseReason::Expired };
-                let steps = vec![Step::SetChildPhase { spi_in: old.spi_in, phase }];
+            let why = CloseReason::PeerDeleted;
+            let is_twin = |it: &ChildRecord| {
+                it.spi_in != old.spi_in
+                    && it.phase == ChildPhase::Live
+                    && (&it.local_ts, &it.remote_ts) == (&old.local_ts, &old.remote_ts)
+            };
+            if old.phase == ChildPhase::Live
+                && !record.children.iter().any(is_twin)
+                && !is_repaired(record, ctx)
+            {
+                // It stops, and stays as the template for a new Child SA.
+                let steps =
+                    vec![Step::SetChildPhase { spi_in: old.spi_in, phase: ChildPhase::Closing { why } }];
                 return Conclusion { steps, events: vec![failed], ..conclusion };
             }
-            let why = CloseReason::PeerDeleted;
             conclusion.steps.push(Step::RemoveChild { spi_in: old.spi_in, why });
             conclusion.events = vec![failed, Event::ChildDown { ike: record.into(), child: old.into(), why }];
             return conclusion;
@@ -199,8 +207,7 @@ impl Endpoint {
         // A peer that accepts neither the optional group nor its absence may accept another group.
         let needs_all_groups = error.kind == NotifyType::NO_PROPOSAL_CHOSEN && was_optional;
         // Any other Child SA was replaced by the peer's own rekey, or is being deleted.
-        let needs_successor =
-            matches!(old.phase, ChildPhase::Live | ChildPhase::Closing { why: CloseReason::Expired });
+        let needs_successor = old.phase == ChildPhase::Live || has_lapsed(old);
         let Some(sa) = self.sas.get_mut(&record.spi).filter(|_| needs_successor) else {
             return conclusion;
         };

@@ -227,6 +227,23 @@ fn child_that_the_peer_has_lost_is_replaced() {
     let after = sites.paris.only();
     assert_eq!((after.spi, after.children.len()), (before.spi, 1));
     assert_ne!(after.children[0].spi_in, before.children[0].spi_in);
+    let is_lost = |it: &ipsec::ike::Event| {
+        matches!(it, ipsec::ike::Event::ChildDown { why: CloseReason::PeerDeleted, .. })
+    };
+    assert!(sites.paris.events.iter().any(is_lost));
+}
+
+#[test]
+fn child_that_the_peer_has_replaced_itself_is_only_removed() {
+    let mut sites = crate::start::Sites::initiating(|_, _| {}).connect();
+    let rekey = sites.paris.child_rekey();
+    sites.lyon.records.values_mut().for_each(|record| std::sync::Arc::make_mut(record).children.clear());
+    sites.lyon.take_over();
+    sites.pass(10_000);
+    let replacement = sites.lyon.only().children[0].spi_out;
+    sites.paris.submit(rekey);
+    sites.pass(0);
+    assert_eq!(Vec::from_iter(sites.paris.only().children.iter().map(|it| it.spi_in)), [replacement]);
 }
 
 #[test]
