@@ -65,16 +65,22 @@ impl SourceGuard {
 
     /// Writes the table unless the kernel has it. Without `sources`, deletes it.
     pub(super) fn enforce(&mut self, config: &Config, sources: Option<Sources>) -> io::Result<()> {
-        let Some(sources) = sources else { return SourceGuard::remove() };
+        let Some(sources) = sources else {
+            self.written = None;
+            return SourceGuard::remove();
+        };
         let mut table = Table::persistent(TABLE)?;
-        let is_intact = self.written.as_ref().is_some_and(|(written, rules)| {
-            *written == sources
-                && table.describe(&[FORWARD]).is_ok_and(|found| found == *rules)
+        let written = self.written.as_ref().filter(|(written, _)| *written == sources);
+        let is_intact = written.is_some_and(|(_, rules)| {
+            table.describe(&[FORWARD]).is_ok_and(|found| found == *rules)
                 && read_sets(&mut table, PROTECTED).is_ok_and(|found| found == sources.protected)
                 && read_sets(&mut table, DIRECT).is_ok_and(|found| found == sources.direct)
         });
         if !is_intact {
             table.replace(&content(config, &sources))?;
+            if written.is_some() {
+                tracing::warn!(table = TABLE, "restored the nftables guard against forged sources");
+            }
             self.written = Some((sources, table.describe(&[FORWARD])?));
         }
         Ok(())
