@@ -108,6 +108,8 @@ pub fn run(config: NodeConfig, observe: Observe, confinement: &Confinement) -> R
     match control.block_on(run_daemon(config.clone(), observe, RaftRuntime::of(&raft)))? {
         ExitReason::Stopped => Ok(()),
         ExitReason::HungUp => {
+            // The tasks remove their files, such as the control socket, when they are dropped.
+            drop((control, raft, exit_helper));
             node_observe::stderr::flush();
             hangup::end_process();
             Err(UserError::failed("stopped by SIGHUP"))
