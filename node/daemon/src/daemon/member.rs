@@ -97,6 +97,11 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     if *node.evacuated.borrow() {
         carrier::replicate_cut_off(&cluster, true).await;
     }
+    // With the incarnation, this node has applied every Child SA that its previous process knew.
+    let (checkpoints, state) = (ctx.checkpoints.clone(), cluster.state());
+    raft::blocking::run_blocking(move || checkpoints.migrate(&state))
+        .await
+        .map_err(|error| UserError::failed("cannot check the replay checkpoints").why(error.to_string()))?;
     // A joining node knows all members only now. It gets no segment before it has started.
     let exchange = async { node.settings.exchange(&cluster.state(), &ctx.rpc, |_| true).await };
     // The others can commit the incarnation alone. With a stalled disk, this node must not attract segments.

@@ -5,18 +5,20 @@
 //! and zero removes its checkpoint. Once most lines are outdated, the file is rewritten and renamed into place.
 //!
 //! A line `@GENERATION`, in hex too, precedes each checkpoint. Releases before cluster version 6 skip it, and write none.
+//! 0.4.0 writes lines `until TIME` instead: no Child SA in its file has a later `established_at`.
 
 use std::collections::HashMap;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use ipsec::esp::{Checkpoint, Generation};
-use ipsec::types::{ChildSpi, EspSeq};
+use ipsec::types::{ChildSpi, EspSeq, Millis};
 
 /// The file is rewritten when it has this many checkpoints more than twice the current ones.
 const SPARE_CHECKPOINTS: usize = 4_096;
 
 const GENERATION: &str = "@";
+const UNTIL: &str = "until ";
 
 /// Checkpoints in the format of the file.
 pub(super) struct Lines {
@@ -89,9 +91,11 @@ impl Writer {
     }
 }
 
-/// Reads a file. A missing one is empty.
-pub(super) fn read(path: &Path) -> HashMap<ChildSpi, Checkpoint> {
-    parse(&std::fs::read_to_string(path).unwrap_or_default())
+/// Returns the checkpoints of a file, and its latest `until` time. A missing file is empty.
+pub(super) fn read(path: &Path) -> (HashMap<ChildSpi, Checkpoint>, Option<Millis>) {
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let until = text.lines().filter_map(|line| u64::from_str_radix(line.strip_prefix(UNTIL)?, 16).ok()).max();
+    (parse(&text), until.map(Millis))
 }
 
 /// Returns the last checkpoint of each SPI, ignoring invalid lines and a last line that was not completed.

@@ -23,7 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use ipsec::esp::{Checkpoint, Generation};
-use ipsec::types::{ChildSpi, EspSeq, Segment};
+use ipsec::types::{ChildSpi, EspSeq, Millis, Segment};
 use node_datapath::DatapathHandle;
 use raft::state::{ClusterId, NodeId, State};
 
@@ -46,6 +46,8 @@ pub struct ReplayCheckpoints {
     copy: Option<Arc<PathBuf>>,
     known: Arc<Mutex<Table>>,
     deferred: SyncSender<Vec<Checkpoint>>,
+    /// Set if 0.4.0 has written the files: none of their Child SAs was established later.
+    loaded_until: Option<Millis>,
 }
 
 impl ReplayCheckpoints {
@@ -65,16 +67,33 @@ impl ReplayCheckpoints {
         let (deferred, queue) = sync_channel(DEFERRED_MAX);
         let known = Arc::new(Mutex::new(Table::new(queue)));
         let path = Arc::new(data_dir.join(FILE));
-        let checkpoints = ReplayCheckpoints { path: path.clone(), copy: None, known, deferred };
+        let mut checkpoints =
+            ReplayCheckpoints { path: path.clone(), copy: None, known, deferred, loaded_until: None };
         checkpoints.load(&path);
         checkpoints
     }
 
     /// Also stores the checkpoints of `node` in `mark_dir`, and starts from the higher values of the two files.
-    pub fn with_copy_in(self, mark_dir: &Path, cluster: ClusterId, node: NodeId) -> ReplayCheckpoints {
+    pub fn with_copy_in(mut self, mark_dir: &Path, cluster: ClusterId, node: NodeId) -> ReplayCheckpoints {
         let copy = mark_dir.join(format!("high-water-replay-{cluster}-{}", node.0));
         self.load(&copy);
         ReplayCheckpoints { copy: Some(Arc::new(copy)), ..self }
+    }
+
+    /// Removes the checkpoints from the files of 0.4.0 whose SPI a later Child SA has drawn. Call it with a caught-up state, before
+    /// checkpoints are used, sent or received.
+    pub fn migrate(&self, state: &State) {
+        let Some(until) = self.loaded_until else { return };
+        let mut table = self.lock();
+        for segment in Segment::all() {
+            for Checkpoint { child: spi, generation, .. } in table.of_segment(segment) {
+                let is_later =
+                    || state.find_child(spi).is_some_and(|(_, child)| child.established_at > until);
+                if generation == Generation::ANY && is_later() {
+                    table.remove(spi);
+                }
+            }
+        }
     }
 
     /// Returns the highest sequence number that any process or owner is known to have received on a Child SA.
@@ -149,8 +168,10 @@ impl ReplayCheckpoints {
         );
     }
 
-    fn load(&self, path: &Path) {
-        self.merge(file::read(path).into_values(), &[]);
+    fn load(&mut self, path: &Path) {
+        let (checkpoints, until) = file::read(path);
+        self.loaded_until = self.loaded_until.max(until);
+        self.merge(checkpoints.into_values(), &[]);
     }
 
     fn merge(&self, edges: impl Iterator<Item = Checkpoint>, readers: &[Reader]) {
@@ -254,6 +275,25 @@ mod tests {
         }
     }
 
+    #[tokio::test(flavor = "multi_thread")]
+    async fn checkpoint_of_the_last_release_is_removed_only_for_a_later_child_sa() {
+        let member = crate::test_support::TestMember::serving().await;
+        let mut record = crate::segment::tests::established();
+        let now = crate::cluster::time::ClusterClock::default().utc();
+        (record.established_at, record.children[0].established_at) = (now, now);
+        let child = record.children[0].spi_in;
+        crate::segment::tests::establish(&member.cluster, record).await;
+        for (until, is_kept) in [(Some(now.0), true), (Some(now.0 - 1), false), (None, true)] {
+            let dir = tempfile::tempdir().unwrap();
+            let until = until.map(|until| format!("until {until:x}\n")).unwrap_or_default();
+            std::fs::write(dir.path().join(FILE), format!("{until}{:08x} 9\n", child.0)).unwrap();
+            let checkpoints = ReplayCheckpoints::open(dir.path());
+            checkpoints.migrate(&member.cluster.state());
+            assert_eq!(checkpoints.last(child, Generation::ANY).is_some(), is_kept, "{until}");
+        }
+        member.end().await;
+    }
+
     #[test]
     fn removed_checkpoint_is_not_reported_and_its_slot_is_used_again() {
         let dir = tempfile::tempdir().unwrap();
@@ -296,7 +336,7 @@ mod tests {
         raise(&checkpoints, A, 1);
         assert!(checkpoints.write(&mut files).is_err());
         checkpoints.write(&mut files).unwrap();
-        assert_eq!(file::read(&path).len(), 101);
+        assert_eq!(file::read(&path).0.len(), 101);
     }
 
     #[test]
