@@ -120,6 +120,10 @@ impl Endpoint {
             delay.postpone(dpd_ms, ctx);
             return None;
         }
+        // This wait has no end of its own, and must not cost the peer its NAT mapping.
+        if self.recovery.has_queue() || load == LogLoad::Congested {
+            self.keepalives.replace_check(record);
+        }
         if self.recovery.has_queue() {
             delay.postpone(dpd_ms, ctx);
             return None;

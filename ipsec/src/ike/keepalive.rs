@@ -1,7 +1,7 @@
 //! NAT keepalives (RFC 3948, 4): while the gateway is behind a NAT, they keep the mapping of each IKE SA open.
 //!
 //! Only such SAs are scheduled. A new owner does not know when the last keepalive was sent, so it sends one at once.
-//! A peer behind a NAT gets one from a new owner too, and more while `dpd` omits its liveness checks.
+//! A peer behind a NAT gets one from a new owner too, and more while `dpd` omits or postpones its liveness checks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

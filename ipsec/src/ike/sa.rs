@@ -43,6 +43,7 @@ pub(super) struct Sa {
     pub one_way: Option<OneWay>,
     /// The time of the peer's last authentic message, or at which this owner loaded the SA.
     pub last_heard: Millis,
+    pub is_heard: bool,
     /// The repeated responses to the peer's known address, and to any other. Replays from elsewhere use only the second.
     pub resent_to_peer: Bucket,
     pub resent_elsewhere: Bucket,
@@ -82,6 +83,7 @@ impl Sa {
             count: Count::Done,
             one_way: None,
             last_heard: ctx.now,
+            is_heard: false,
             resent_to_peer: Bucket::default(),
             resent_elsewhere: Bucket::default(),
             in_flight: None,
@@ -106,7 +108,7 @@ impl Sa {
         if !record.children.is_empty() {
             self.timers.last_activity = self.timers.last_activity.max(ctx.now);
         }
-        self.last_heard = ctx.now;
+        (self.last_heard, self.is_heard) = (ctx.now, true);
         self.timers.short_check = None;
         self.schedule(record, ctx);
     }

@@ -148,25 +148,35 @@ fn unanswered_packet_ends_the_idle_interval() {
     assert_eq!(checks_and_keepalives(&mut lab, &mut clients, 2), (0, 3));
 }
 
+/// Returns one of several devices of a user, each at its own address.
+fn device(number: u8) -> ipsec::client::Config {
+    let mut config = client_config("alice");
+    config.local.set_ip([198, 51, 100, number].into());
+    config.local_nat_t.set_ip(config.local.ip());
+    config
+}
+
 #[test]
 fn tunnel_limit_closes_the_dead_tunnel_and_not_the_idle_one() {
-    // Whether the first device is the dead one, and the time between the second login and the third.
-    for (is_first_dead, pause_ms) in [(false, DPD_MS + 5_000), (false, 3_000), (true, 3_000)] {
+    // Whether the first device is the dead one, the time between the second login and the third, and whether the owner changes then.
+    for (is_first_dead, pause_ms, is_taken_over) in [
+        (false, DPD_MS + 5_000, false),
+        (false, 3_000, false),
+        (true, 3_000, false),
+        (false, DPD_MS + 5_000, true),
+    ] {
         let mut lab = Lab::new();
         let connection = &mut lab.gateway.connections[0];
         (connection.dpd_idle, connection.unique, connection.max_tunnels) = (RARELY, Unique::Never, 2);
-        let device = |number: u8| {
-            let mut config = client_config("alice");
-            config.local.set_ip([198, 51, 100, number].into());
-            config.local_nat_t.set_ip(config.local.ip());
-            config
-        };
         let mut first = [lab.connect(device(1))];
         let first_spi = lab.only().spi;
         answer(&mut lab, &mut first, 5 * DPD_MS + 5_000);
         let second = [lab.connect(device(2))];
         let mut alive = if is_first_dead { second } else { first };
         answer(&mut lab, &mut alive, pause_ms);
+        if is_taken_over {
+            lab.take_over();
+        }
         lab.connect(device(3));
         answer(&mut lab, &mut alive, 3_000);
         let established = lab.records.values().filter(|it| it.phase == ipsec::record::Phase::Established);
@@ -177,6 +187,19 @@ fn tunnel_limit_closes_the_dead_tunnel_and_not_the_idle_one() {
             "{pause_ms} ms"
         );
     }
+}
+
+#[test]
+fn logins_in_a_row_do_not_all_wait_for_a_check() {
+    let mut lab = Lab::new();
+    let connection = &mut lab.gateway.connections[0];
+    (connection.dpd_idle, connection.unique, connection.max_tunnels) = (RARELY, Unique::Never, 2);
+    for number in 1..=10 {
+        lab.connect(device(number));
+        lab.sleep(if number == 1 { 2 * DPD_MS } else { 0 });
+    }
+    let established = lab.records.values().filter(|it| it.phase == ipsec::record::Phase::Established);
+    assert_matches!(established.count(), 2..=3);
 }
 
 #[test]
@@ -196,6 +219,17 @@ fn checks_wait_while_the_log_is_congested() {
     assert_eq!(answer(&mut lab, &mut clients, DPD_MS).1, 0);
     lab.log_load = LogLoad::Batched;
     assert_eq!(answer(&mut lab, &mut clients, 2 * DPD_MS).0, DPD_MS);
+}
+
+#[test]
+fn keepalives_replace_the_checks_that_congestion_postpones() {
+    let mut lab = Lab::new();
+    lab.log_load = LogLoad::Congested;
+    let mut clients = [lab.connect(client_config("alice"))];
+    checks_and_keepalives(&mut lab, &mut clients, 2);
+    for _ in 0..5 {
+        assert_matches!(checks_and_keepalives(&mut lab, &mut clients, 1), (0, 1..=2));
+    }
 }
 
 #[test]

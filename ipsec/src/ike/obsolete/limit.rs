@@ -154,11 +154,16 @@ impl Endpoint {
         };
         all.push(record.clone());
         all.sort_by_key(|it| (class(it), Reverse(silence_ms(it)), it.established_at));
+        // A greater excess is not tolerated for the time of a check, or logins in a row could hold any number of addresses.
         let may_check = matches!(sa.count, Count::Known { is_after_checks: false, .. })
+            && excess == 1
             && connection.is_some_and(|it| it.dpd_idle.ms > 0);
-        let is_unchecked =
-            |it: &&Arc<IkeRecord>| may_check && class(it) == Class::Older && silence_ms(it) > dpd_ms;
-        if all.iter().take(excess).any(|it| is_unchecked(&it)) {
+        let is_unchecked = |it: &&Arc<IkeRecord>| class(it) == Class::Older && silence_ms(it) >= dpd_ms;
+        if let [first, second, ..] = &all[..]
+            && may_check
+            && is_unchecked(&first)
+            && class(second) == Class::Older
+        {
             let unchecked = all.iter().filter(is_unchecked).take(PER_LOGIN);
             unchecked.for_each(|it| self.starts.notify(it, NoticeKind::Check));
             sa.count = Count::Checking(ctx.now.after(RIVAL_CHECK_MS));
