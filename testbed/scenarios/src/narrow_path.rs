@@ -19,6 +19,8 @@ scenarios! {
     "narrow_path::pmtu_hook" => discovery_with_hook,
     /// a narrow path that passes fragments but no ICMP: downloads work with the defaults
     "narrow_path::fragments_only" => fragments_only,
+    /// a narrow path over IPv6: inner packets of 1,280 bytes arrive in outer fragments, also after a takeover
+    "narrow_path::ipv6_fragments" => ipv6_fragments,
     /// a narrow path without ICMP: with mtu, TCP works in both directions and families
     "narrow_path::mtu_clamp" => clamping,
     /// the client's MTU exceeds that of the TUN device and the server ignores ICMP: downloads work with the defaults
@@ -83,6 +85,46 @@ fn fragments_only(env: &TestEnv) -> Result {
     transfer()?;
     cluster.fail_over(cluster.owner_of(&client.only_sa(ALICE)?)?)?;
     transfer().context("after the takeover")
+}
+
+fn ipv6_fragments(env: &TestEnv) -> Result {
+    const SERVICE6: &str = "2001:db8:7::1";
+    const ROUTER6: &str = "2001:db8:7::254";
+    const FAR_ROUTER6: &str = "2001:db8:8::254";
+    let mut cluster = Cluster::build(env, ClusterSpec::relaxed())?;
+    for (host, edge) in (11..).zip(cluster.edges()) {
+        cluster.machine(edge).address(OUTER_DEVICE, &format!("2001:db8:7::{host}/64"))?;
+        cluster.machine(edge).ip(&format!("-6 route add default via {ROUTER6}"))?;
+        let ipv4 = format!("\"{SERVICE}/24\"");
+        cluster.restart_with_node_toml(edge, |text| {
+            text.replace(&ipv4, &format!("{ipv4}, \"{SERVICE6}/64\""))
+        })?;
+    }
+    let peer = behind_router(&cluster)?;
+    cluster.client.sysctl("net.ipv6.conf.all.forwarding", "1")?;
+    cluster.client.address("eth0", &format!("{ROUTER6}/64"))?;
+    for (machine, device, address) in
+        [(&cluster.client, "far", FAR_ROUTER6), (&peer, "eth0", "2001:db8:8::10")]
+    {
+        machine.ip(&format!("link set {device} mtu 1280"))?;
+        machine.address(device, &format!("{address}/64"))?;
+    }
+    peer.ip(&format!("-6 route add default via {FAR_ROUTER6}"))?;
+    cluster.form(3, &Gateway::default().toml())?;
+    let client = Charon::start(&peer, &cluster.path("client"), &Settings::default())?;
+    let remote_address = Some(SERVICE6.parse().context(SERVICE6)?);
+    client.connect(&Connection { remote_address, ..Connection::client(ALICE) })?;
+
+    let sa = client.only_sa(ALICE)?;
+    let inner = sa.inner_addresses()?.into_iter().find(IpAddr::is_ipv6).context("no inner IPv6 address")?;
+    // The first packet of each owner is lost, and brings the router's report of the MTU.
+    let ping = |server: &Netns| {
+        eventually(TIMEOUT, || server.run("ping", &["-nqc1", "-W1", "-s1232", &inner.to_string()]))
+    };
+    ping(&cluster.server)?;
+    expect_text(&peer.run("nstat", &["-as", "Ip6ReasmOKs"])?, &["Ip6ReasmOKs"])?;
+    cluster.fail_over(cluster.owner_of(&sa)?)?;
+    ping(&cluster.server).context("after the takeover").map(drop)
 }
 
 fn clamping(env: &TestEnv) -> Result {
