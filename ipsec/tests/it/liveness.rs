@@ -158,33 +158,55 @@ fn device(number: u8) -> ipsec::client::Config {
 
 #[test]
 fn tunnel_limit_closes_the_dead_tunnel_and_not_the_idle_one() {
-    // Whether the first device is the dead one, the time between the second login and the third, and whether the owner changes then.
-    for (is_first_dead, pause_ms, is_taken_over) in [
-        (false, DPD_MS + 5_000, false),
-        (false, 3_000, false),
-        (true, 3_000, false),
-        (false, DPD_MS + 5_000, true),
-    ] {
+    #[derive(Debug, PartialEq)]
+    enum Handover {
+        Never,
+        BeforeLogin,
+        DuringWait,
+    }
+    // Whether the first device is the dead one, the time between the second login and the third, and when the owner changes.
+    let cases = [
+        (false, DPD_MS + 5_000, Handover::Never),
+        (false, 3_000, Handover::Never),
+        (true, 3_000, Handover::Never),
+        (false, DPD_MS + 5_000, Handover::BeforeLogin),
+        (false, DPD_MS + 5_000, Handover::DuringWait),
+    ];
+    for (&(is_first_dead, pause_ms, ref handover), has_sent) in
+        cases.iter().flat_map(|it| [(it, false), (it, true)])
+    {
         let mut lab = Lab::new();
         let connection = &mut lab.gateway.connections[0];
         (connection.dpd_idle, connection.unique, connection.max_tunnels) = (RARELY, Unique::Never, 2);
         let mut first = [lab.connect(device(1))];
         let first_spi = lab.only().spi;
+        // Each device sends one packet after its login. A planned handover transfers that time.
+        let send = |lab: &mut Lab| {
+            for record in lab.records.values().filter(|_| has_sent) {
+                lab.last_inbound.entry(record.children[0].spi_in).or_insert(Millis(lab.now));
+            }
+        };
+        send(&mut lab);
         answer(&mut lab, &mut first, 5 * DPD_MS + 5_000);
         let second = [lab.connect(device(2))];
+        send(&mut lab);
         let mut alive = if is_first_dead { second } else { first };
         answer(&mut lab, &mut alive, pause_ms);
-        if is_taken_over {
+        if *handover == Handover::BeforeLogin {
             lab.take_over();
         }
         lab.connect(device(3));
+        if *handover == Handover::DuringWait {
+            answer(&mut lab, &mut alive, 500);
+            lab.take_over();
+        }
         answer(&mut lab, &mut alive, 3_000);
         let established = lab.records.values().filter(|it| it.phase == ipsec::record::Phase::Established);
         let established = Vec::from_iter(established.map(|it| it.spi));
         assert_eq!(
             (established.len(), established.contains(&first_spi)),
             (2, !is_first_dead),
-            "{pause_ms} ms"
+            "{pause_ms} ms, {handover:?}, {has_sent}"
         );
     }
 }

@@ -153,7 +153,9 @@ impl Endpoint {
             false => Class::Older,
         };
         all.push(record.clone());
-        all.sort_by_key(|it| (class(it), Reverse(silence_ms(it)), it.established_at));
+        // An unanswered request is in the record, so it outlasts a handover, whereas the time of an answer does not.
+        let is_overdue = |it: &IkeRecord| it.outstanding.is_some() && silence_ms(it) >= dpd_ms;
+        all.sort_by_key(|it| (class(it), Reverse((is_overdue(it), silence_ms(it))), it.established_at));
         // A greater excess is not tolerated for the time of a check, or logins in a row could hold any number of addresses.
         let may_check = matches!(sa.count, Count::Known { is_after_checks: false, .. })
             && excess == 1

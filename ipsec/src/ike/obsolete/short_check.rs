@@ -45,7 +45,7 @@ impl Endpoint {
         if !self.sas.get(&spi).is_some_and(|sa| sa.timers.short_check.is_some_and(is_due)) {
             return;
         }
-        let is_silent = self.observed_silence_ms(spi, ctx).is_some_and(|ms| ms >= WAIT_MS);
+        let is_silent = self.silence_ms_with(spi, true, ctx).is_some_and(|ms| ms >= WAIT_MS);
         let Some(timers) = self.sas.get_mut(&spi).map(|sa| &mut sa.timers) else { return };
         timers.short_check = is_silent.then_some(ShortCheck::Requested);
         match &mut timers.retransmit {
@@ -57,20 +57,17 @@ impl Endpoint {
     }
 
     /// Returns the milliseconds since the peer of this IKE SA has sent an authentic message or packet. Returns `None` if this owner
-    /// has not heard it, and may not check it for long.
+    /// knows of neither, and may not check the peer for long.
     pub fn silence_ms(&self, spi: Spi, ctx: &Context<'_>) -> Option<u64> {
-        let (sa, record) = self.sas.get(&spi).zip(ctx.view.record(spi))?;
-        let is_heard =
-            sa.is_heard || record.children.iter().any(|it| ctx.view.last_inbound(it.spi_in).is_some());
-        let is_checked_rarely =
-            ctx.gateway.connection(&record.connection).is_some_and(|it| it.dpd_idle.ms > 0);
-        self.observed_silence_ms(spi, ctx).filter(|_| is_heard || !is_checked_rarely)
+        let connection = ctx.gateway.connection(&ctx.view.record(spi)?.connection);
+        self.silence_ms_with(spi, connection.is_none_or(|it| it.dpd_idle.ms == 0), ctx)
     }
 
-    /// Like `silence_ms`, and counts from the loading of the IKE SA if its peer has not been heard since.
-    fn observed_silence_ms(&self, spi: Spi, ctx: &Context<'_>) -> Option<u64> {
+    /// With `counts_loading`, the peer counts as heard when this owner loaded its IKE SA.
+    fn silence_ms_with(&self, spi: Spi, counts_loading: bool, ctx: &Context<'_>) -> Option<u64> {
         let (sa, record) = self.sas.get(&spi).zip(ctx.view.record(spi))?;
         let packets = record.children.iter().filter_map(|child| ctx.view.last_inbound(child.spi_in));
-        Some(ctx.now.since(packets.fold(sa.last_heard, Ord::max)))
+        let message = (sa.is_heard || counts_loading).then_some(sa.last_heard);
+        packets.chain(message).max().map(|at| ctx.now.since(at))
     }
 }
