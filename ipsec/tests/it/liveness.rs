@@ -169,15 +169,17 @@ fn tunnel_limit_closes_the_dead_tunnel_and_not_the_idle_one() {
         (false, DPD_MS + 5_000, Handover::Never),
         (false, 3_000, Handover::Never),
         (true, 3_000, Handover::Never),
+        (false, 3_000, Handover::BeforeLogin),
         (false, DPD_MS + 5_000, Handover::BeforeLogin),
         (false, DPD_MS + 5_000, Handover::DuringWait),
     ];
-    for (&(is_first_dead, pause_ms, ref handover), has_sent) in
-        cases.iter().flat_map(|it| [(it, false), (it, true)])
+    let variants = [(false, RARELY), (true, RARELY), (true, DpdIdle::default())];
+    for (&(is_first_dead, pause_ms, ref handover), (has_sent, dpd_idle)) in
+        cases.iter().flat_map(|case| variants.map(|variant| (case, variant)))
     {
         let mut lab = Lab::new();
         let connection = &mut lab.gateway.connections[0];
-        (connection.dpd_idle, connection.unique, connection.max_tunnels) = (RARELY, Unique::Never, 2);
+        (connection.dpd_idle, connection.unique, connection.max_tunnels) = (dpd_idle, Unique::Never, 2);
         let mut first = [lab.connect(device(1))];
         let first_spi = lab.only().spi;
         // Each device sends one packet after its login. A planned handover transfers that time.
@@ -206,9 +208,27 @@ fn tunnel_limit_closes_the_dead_tunnel_and_not_the_idle_one() {
         assert_eq!(
             (established.len(), established.contains(&first_spi)),
             (2, !is_first_dead),
-            "{pause_ms} ms, {handover:?}, {has_sent}"
+            "{pause_ms} ms, {handover:?}, {has_sent}, {dpd_idle:?}"
         );
     }
+}
+
+#[test]
+fn tunnel_limit_spares_a_peer_that_has_missed_an_earlier_check() {
+    let mut lab = Lab::new();
+    let connection = &mut lab.gateway.connections[0];
+    (connection.unique, connection.max_tunnels) = (Unique::Never, 2);
+    let mut quiet = [lab.connect(device(1))];
+    let quiet_spi = lab.only().spi;
+    lab.sleep(1_000);
+    lab.connect(device(2));
+    // Neither receives its check or the first retransmissions.
+    answer(&mut lab, &mut [], DPD_MS + 16_000);
+    let (_, login) = lab.complete_init(device(3));
+    lab.deliver_all(&login);
+    answer(&mut lab, &mut quiet, 3_000);
+    let established = crate::login_limits::established(&lab);
+    assert_eq!((established.len(), established.contains(&quiet_spi)), (2, true));
 }
 
 #[test]

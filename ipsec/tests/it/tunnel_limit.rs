@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ipsec::client::{ClientCommand, PayloadSlot};
 use ipsec::ike::{Cause, SaCommand};
-use ipsec::limits::login::{COMPARED_MAX, FIRST_CHILD_MS};
+use ipsec::limits::login::{COMPARED_MAX, FIRST_CHILD_MS, RIVAL_CHECK_MS};
 use ipsec::policy::{Dialect, Selector, Unique};
 use ipsec::record::{CloseReason, IkeRecord, Phase};
 use ipsec::types::{Millis, Spi};
@@ -49,6 +49,7 @@ fn login_compares_few_of_ten_thousand_tunnels() {
         lab.now += 1_000;
         lab.cluster.records_of_peers.set(0);
         lab.connect(at_port("anna", 5_001));
+        lab.sleep(RIVAL_CHECK_MS);
         let read = lab.cluster.records_of_peers.get();
         assert!((1..10 * COMPARED_MAX).contains(&read), "{read} records were read");
         assert_eq!(established(&lab).len(), TUNNELS + usize::from(max_tunnels == 0));
@@ -69,6 +70,7 @@ fn login_beyond_max_tunnels_replaces_the_longest_silent() {
     lab.last_inbound.insert(oldest.children()[0].spi_out, Millis(lab.now));
 
     let newest = log_in(&mut lab);
+    lab.sleep(RIVAL_CHECK_MS);
     assert_eq!(lab.records[&spi_of(&silent)].phase, Phase::Closing { why: CloseReason::Superseded });
     assert!([&oldest, &rekeyed, &newest].iter().all(|it| established(&lab).contains(&spi_of(it))));
     assert_eq!(causes(&lab), [Cause::TunnelLimit]);
@@ -111,6 +113,7 @@ fn login_at_the_limit_closes_its_predecessor_but_no_other_connection_of_its_host
             config.remote_ts = vec![Selector::network(net(network))];
             spi_of(&lab.connect(config))
         });
+        lab.sleep(RIVAL_CHECK_MS);
         let stays = [silent, on_same_path, new].map(|it| established(&lab).contains(&it));
         assert_eq!(stays, [is_predecessor, !is_predecessor, true]);
     }
@@ -154,6 +157,7 @@ fn overlapping_childless_logins_close_exactly_the_excess() {
             lab.run(client, ClientCommand::CreateChild);
             lab.sleep(0);
         }
+        lab.sleep(RIVAL_CHECK_MS);
         let mut expected = clients.each_ref().map(spi_of);
         expected.sort();
         assert_eq!(established(&lab), expected, "taken over: {is_taken_over}");
@@ -261,6 +265,7 @@ fn new_owner_counts_the_logins_that_the_previous_one_has_not() {
     lab.now += 1_000;
     lab.last_inbound.insert(lab.records[&active].children[0].spi_in, Millis(lab.now));
     lab.sleep(0);
+    lab.sleep(RIVAL_CHECK_MS);
     assert!(established(&lab).len() == 2 && [active, newest].iter().all(|it| established(&lab).contains(it)));
 }
 

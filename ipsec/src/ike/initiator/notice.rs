@@ -3,7 +3,7 @@
 //! An IKE SA that the peer opens can be in any segment, and so on any node. A lost notice only delays a repair: the
 //! sender repeats it, or the connection's next check reads the same from the records.
 
-use crate::ike::{Action, Context, Endpoint, SaCommand};
+use crate::ike::{Action, Context, Endpoint};
 use crate::limits::START_POLL_INTERVAL_MS;
 use crate::policy::Connection;
 use crate::record::{IkeRecord, Side};
@@ -57,12 +57,7 @@ impl Endpoint {
             (NoticeKind::RequestChildren { names, by_administrator, packet }, _) => {
                 self.begin_round(spi, names, by_administrator, packet);
             }
-            (NoticeKind::Check, _) => {
-                if let Some(sa) = self.sas.get_mut(&spi).filter(|sa| !sa.stale && sa.timers.is_idle()) {
-                    sa.timers.enqueue(SaCommand::CheckLiveness(spi));
-                    sa.wake();
-                }
-            }
+            (NoticeKind::Check, _) => self.check_now(spi, ctx.now),
             (NoticeKind::Reclaim, _) => self.begin_short_check(spi, ctx.now),
             // Ends a long backoff. This node may not have applied the record yet.
             (NoticeKind::Opened, Some(start)) => {

@@ -1,14 +1,16 @@
 //! Limits the logins of one identity: `max_tunnels`, and the excess that concurrent logins leave with `unique = "replace"`.
 //!
 //! ```text
-//!   login committed ─> too many? ─> Action::QuerySilence ~~~> Endpoint::silence_known ─> Supersede the longest silent
+//!   login committed ─> too many? ─> Action::QuerySilence ~~~> Endpoint::silence_known ─┬─> Supersede
+//!                                          ^──── wait ──── check the older tunnels <───┘ once, if there is a choice
 //! ```
 //!
 //! The count follows the commit, because logins in different segments do not see each other before. Several may then find the
 //! same excess, so each change requires the count from which it was decided. Only the owner of an IKE SA knows when its peer
 //! was last heard, so the caller asks the owners.
 //!
-//! With `dpd_idle`, a long silence may only mean that the peer was not checked. It then gets a check, and the owners are asked again.
+//! Silence does not tell a dead peer from a quiet one. A tunnel whose peer ignores the check is therefore closed first, and
+//! otherwise the one that was silent longest before it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,16 +41,21 @@ pub(in crate::ike) enum Count {
     Childless,
     /// From this time. A login without a Child SA (RFC 6023) first gets the time to request one.
     Due(Millis),
-    Asked {
-        is_after_checks: bool,
-    },
+    Asked(Option<Box<Checks>>),
     /// The milliseconds of silence of the other IKE SAs, as far as their owners have answered.
     Known {
         silence_ms: BTreeMap<Spi, u64>,
-        is_after_checks: bool,
+        checks: Option<Box<Checks>>,
     },
-    /// Until this time, the peers that were not checked for long can answer a check.
-    Checking(Millis),
+    Checking(Box<Checks>),
+}
+
+/// The liveness checks that a login has requested.
+#[derive(Clone)]
+pub(in crate::ike) struct Checks {
+    at: Millis,
+    /// The longest silent first.
+    spis: Vec<Spi>,
 }
 
 /// The order in which logins are closed. The one that decides closes none after itself.
@@ -71,11 +78,20 @@ impl Count {
         if is_due || record.children.is_empty() { Count::Due(due_at) } else { Count::Done }
     }
 
+    fn checks(&self) -> Option<Box<Checks>> {
+        match self {
+            Count::Done | Count::Childless | Count::Due(_) => None,
+            Count::Asked(checks) | Count::Known { checks, .. } => checks.clone(),
+            Count::Checking(checks) => Some(checks.clone()),
+        }
+    }
+
     /// Returns the time for the next step.
     pub fn due_at(&self) -> Millis {
         match self {
-            Count::Done | Count::Childless | Count::Asked { .. } => Millis(u64::MAX),
-            Count::Due(at) | Count::Checking(at) => *at,
+            Count::Done | Count::Childless | Count::Asked(_) => Millis(u64::MAX),
+            Count::Due(at) => *at,
+            Count::Checking(checks) => checks.at.after(RIVAL_CHECK_MS),
             Count::Known { .. } => Millis(0),
         }
     }
@@ -105,8 +121,7 @@ impl Endpoint {
     /// Takes the results of `silence_ms` for a `SilenceQuery`. Those of unreachable owners may be missing.
     pub fn silence_known(&mut self, spi: Spi, silence_ms: BTreeMap<Spi, u64>) {
         if let Some(sa) = self.sas.get_mut(&spi) {
-            let is_after_checks = matches!(sa.count, Count::Asked { is_after_checks: true });
-            sa.count = Count::Known { silence_ms, is_after_checks };
+            sa.count = Count::Known { silence_ms, checks: sa.count.checks() };
             sa.wake();
         }
     }
@@ -133,7 +148,7 @@ impl Endpoint {
             _ if record.children.is_empty() => None,
             Count::Known { silence_ms, .. } => Some(silence_ms),
             count => {
-                sa.count = Count::Asked { is_after_checks: matches!(count, Count::Checking(_)) };
+                sa.count = Count::Asked(count.checks());
                 let others = all.iter().map(|other| other.spi).collect();
                 return Some(Action::QuerySilence(SilenceQuery { spi: record.spi, others }));
             }
@@ -141,10 +156,9 @@ impl Endpoint {
         // Without an answer: the peer was there at its login, and would be gone if it had failed a liveness check.
         let connection = ctx.gateway.connection(&record.connection);
         let dpd_ms = connection.map(|it| it.dpd_ms).filter(|ms| *ms > 0).unwrap_or(u64::MAX);
-        let assumed_ms = |it: &IkeRecord| ctx.utc.since(it.established_at).min(dpd_ms);
-        let silence_ms = |it: &IkeRecord| {
-            known.and_then(|known| known.get(&it.spi).copied()).unwrap_or_else(|| assumed_ms(it))
-        };
+        let known_ms = |spi: Spi| known?.get(&spi).copied();
+        let silence_ms =
+            |it: &IkeRecord| known_ms(it.spi).unwrap_or(dpd_ms).min(ctx.utc.since(it.established_at));
         let class = |it: &IkeRecord| match it.spi == record.spi {
             _ if it.phase != Phase::Established || it.children.is_empty() => Class::NoTunnel,
             true => Class::Login,
@@ -155,20 +169,22 @@ impl Endpoint {
         all.push(record.clone());
         // An unanswered request is in the record, so it outlasts a handover, whereas the time of an answer does not.
         let is_overdue = |it: &IkeRecord| it.outstanding.is_some() && silence_ms(it) >= dpd_ms;
-        all.sort_by_key(|it| (class(it), Reverse((is_overdue(it), silence_ms(it))), it.established_at));
+        let checks = sa.count.checks();
+        let by_check = |spi: Spi| {
+            let checks = checks.as_ref()?;
+            let has_answered = known_ms(spi).is_some_and(|ms| ms <= ctx.now.since(checks.at));
+            Some((has_answered, checks.spis.iter().position(|it| *it == spi)?))
+        };
+        all.sort_by_key(|it| {
+            let by_silence = Reverse((is_overdue(it), silence_ms(it)));
+            (class(it), by_check(it.spi).unwrap_or((true, usize::MAX)), by_silence, it.established_at)
+        });
+        let older = Vec::from_iter(all.iter().take_while(|it| class(it) == Class::Older).take(PER_LOGIN));
         // A greater excess is not tolerated for the time of a check, or logins in a row could hold any number of addresses.
-        let may_check = matches!(sa.count, Count::Known { is_after_checks: false, .. })
-            && excess == 1
-            && connection.is_some_and(|it| it.dpd_idle.ms > 0);
-        let is_unchecked = |it: &&Arc<IkeRecord>| class(it) == Class::Older && silence_ms(it) >= dpd_ms;
-        if let [first, second, ..] = &all[..]
-            && may_check
-            && is_unchecked(&first)
-            && class(second) == Class::Older
-        {
-            let unchecked = all.iter().filter(is_unchecked).take(PER_LOGIN);
-            unchecked.for_each(|it| self.starts.notify(it, NoticeKind::Check));
-            sa.count = Count::Checking(ctx.now.after(RIVAL_CHECK_MS));
+        if checks.is_none() && excess == 1 && older.len() > 1 {
+            older.iter().for_each(|it| self.starts.notify(it, NoticeKind::Check));
+            let spis = older.iter().map(|it| it.spi).collect();
+            sa.count = Count::Checking(Box::new(Checks { at: ctx.now, spis }));
             return None;
         }
         all.truncate(excess);

@@ -45,29 +45,30 @@ impl Endpoint {
         if !self.sas.get(&spi).is_some_and(|sa| sa.timers.short_check.is_some_and(is_due)) {
             return;
         }
-        let is_silent = self.silence_ms_with(spi, true, ctx).is_some_and(|ms| ms >= WAIT_MS);
-        let Some(timers) = self.sas.get_mut(&spi).map(|sa| &mut sa.timers) else { return };
-        timers.short_check = is_silent.then_some(ShortCheck::Requested);
-        match &mut timers.retransmit {
-            _ if !is_silent => {}
-            // The outstanding request serves as the check.
-            Some(timer) => (timer.at, timer.wait_ms, timer.tries) = (ctx.now, RETRANSMIT_FIRST_MS, 0),
-            None => timers.enqueue(SaCommand::CheckLiveness(spi)),
+        let is_silent = self.silence_ms(spi, ctx).is_none_or(|ms| ms >= WAIT_MS);
+        if let Some(sa) = self.sas.get_mut(&spi) {
+            sa.timers.short_check = is_silent.then_some(ShortCheck::Requested);
+        }
+        if is_silent {
+            self.check_now(spi, ctx.now);
         }
     }
 
-    /// Returns the milliseconds since the peer of this IKE SA has sent an authentic message or packet. Returns `None` if this owner
-    /// knows of neither, and may not check the peer for long.
-    pub fn silence_ms(&self, spi: Spi, ctx: &Context<'_>) -> Option<u64> {
-        let connection = ctx.gateway.connection(&ctx.view.record(spi)?.connection);
-        self.silence_ms_with(spi, connection.is_none_or(|it| it.dpd_idle.ms == 0), ctx)
+    /// Makes the peer of this IKE SA get a request at once.
+    pub(in crate::ike) fn check_now(&mut self, spi: Spi, now: Millis) {
+        let Some(sa) = self.sas.get_mut(&spi).filter(|sa| !sa.stale) else { return };
+        match &mut sa.timers.retransmit {
+            // The outstanding request serves as the check.
+            Some(timer) => (timer.at, timer.wait_ms, timer.tries) = (now, RETRANSMIT_FIRST_MS, 0),
+            None => sa.timers.enqueue(SaCommand::CheckLiveness(spi)),
+        }
+        sa.wake();
     }
 
-    /// With `counts_loading`, the peer counts as heard when this owner loaded its IKE SA.
-    fn silence_ms_with(&self, spi: Spi, counts_loading: bool, ctx: &Context<'_>) -> Option<u64> {
+    /// Returns the milliseconds since the peer of this IKE SA has sent an authentic message or packet, if this owner knows of one.
+    pub fn silence_ms(&self, spi: Spi, ctx: &Context<'_>) -> Option<u64> {
         let (sa, record) = self.sas.get(&spi).zip(ctx.view.record(spi))?;
         let packets = record.children.iter().filter_map(|child| ctx.view.last_inbound(child.spi_in));
-        let message = (sa.is_heard || counts_loading).then_some(sa.last_heard);
-        packets.chain(message).max().map(|at| ctx.now.since(at))
+        packets.chain(sa.is_heard.then_some(sa.last_heard)).max().map(|at| ctx.now.since(at))
     }
 }
