@@ -61,7 +61,7 @@ pub mod login {
     pub const DUPLICATES_MAX: usize = super::REOPENED_MAX + 1;
     /// The time that a login beyond the limit has to request its first Child SA. strongSwan repeats a request after 4 s.
     pub const FIRST_CHILD_MS: u64 = 6_000;
-    /// The time in which a rarely checked peer must answer a check, before `max_tunnels` takes it for the longest silent one.
+    /// The time in which a peer must answer a check, before `max_tunnels` takes it for dead.
     pub const RIVAL_CHECK_MS: u64 = 2_000;
     /// The age up to which a new owner counts a login again. It exceeds the longest login, and spares a takeover the others.
     pub const RECOUNTED_MS: u64 = 10 * 60_000;
@@ -219,6 +219,8 @@ pub const LIVENESS_PAUSE_MIN_MS: u64 = 500;
 pub const RETRANSMIT_FIRST_MS: u64 = 1_000;
 pub const RETRANSMIT_PERCENT: u64 = 180;
 pub const RETRANSMIT_TRIES: u32 = 6;
+/// A further try precedes the end of that time by this much.
+pub const RETRANSMIT_LAST_MS: u64 = 2_000;
 
 /// The tries with a MOBIKE peer, which may be changing its address. About 7 minutes in total.
 //= IK-105
@@ -478,8 +480,9 @@ const fn total_timeout_ms(tries: u32) -> u64 {
     sum
 }
 
-/// How long a replaced SA waits for the Delete from the side that rekeyed it, before a local Delete is sent.
-pub const LEFTOVER_MS: u64 = 30_000;
+/// How long a replaced SA waits for the Delete from the side that rekeyed it, before a local Delete is sent. A peer that has
+/// missed our response still needs that SA. strongSwan repeats its request for 90 s.
+pub const LEFTOVER_MS: u64 = 100_000;
 
 /// How long an IKE SA stays after it has begun to close, whatever the peer does.
 pub const CLOSING_MS: u64 = 80_000;

@@ -3,6 +3,7 @@
 //! Each IKE SA does one thing at a time, closing first. Our request window is one, so an outstanding request blocks all
 //! other requests (IK-16).
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use crate::limits;
@@ -116,19 +117,19 @@ impl Endpoint {
         //= IK-105
         let uses_mobike = record.mobility.is_some() && record.phase == Phase::Established;
         let is_short = sa.timers.short_check == Some(ShortCheck::Requested);
-        let tries = if is_short {
-            limits::short_check::TRIES
-        } else if uses_mobike {
-            limits::RETRANSMIT_TRIES_MOBIKE
-        } else {
-            limits::RETRANSMIT_TRIES
-        };
+        let long_tries = if uses_mobike { limits::RETRANSMIT_TRIES_MOBIKE } else { limits::RETRANSMIT_TRIES };
+        let tries = if is_short { limits::short_check::TRIES } else { long_tries + 1 };
         if timer.tries > tries {
             return self.remove_unanswered(record, ctx);
         }
         let wait_ms_max = if is_short { limits::short_check::WAIT_MS_MAX } else { u64::MAX };
         timer.wait_ms = wait_ms_max.min(timer.wait_ms * limits::RETRANSMIT_PERCENT / 100);
-        timer.at = ctx.now.after(timer.wait_ms);
+        // The longest wait ends with one more try, which reaches a peer that has returned during it.
+        timer.at = ctx.now.after(match timer.tries.cmp(&long_tries) {
+            Ordering::Less => timer.wait_ms,
+            Ordering::Equal => timer.wait_ms.saturating_sub(limits::RETRANSMIT_LAST_MS),
+            Ordering::Greater => limits::RETRANSMIT_LAST_MS,
+        });
         let tries = timer.tries;
         sa.schedule(record, ctx);
         self.starts.retransmitted(record, tries, ctx);

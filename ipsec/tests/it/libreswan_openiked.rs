@@ -61,7 +61,7 @@ fn unanswered_delete_of_rekeyed_sa_reports_no_down() {
             lab.deliver(&request[0]);
         }
         assert_eq!(lab.records.len(), 2);
-        lab.sleep_seconds(150);
+        lab.sleep_seconds((ipsec::limits::LEFTOVER_MS + ipsec::limits::CLOSING_MS) / 1_000);
         assert_eq!(lab.records.len(), 1, "the old IKE SA is removed");
         assert!(lab.only().spi != old && lab.only().children.len() == 1);
         assert!(!lab.events.iter().any(|event| matches!(event, Event::Down { .. })), "{:?}", lab.events);

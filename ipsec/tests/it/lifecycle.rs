@@ -87,10 +87,21 @@ fn unanswered_liveness_check_removes_sa() {
     assert!(lab.only().outstanding.is_some(), "committed before it is sent");
     let copies = lab.sleep_seconds(200);
     assert!(copies.iter().all(|copy| copy.octets == sent[0].octets), "the same octets each time");
-    assert_eq!(copies.len(), ipsec::limits::RETRANSMIT_TRIES as usize);
+    assert_eq!(copies.len(), ipsec::limits::RETRANSMIT_TRIES as usize + 1);
     assert!(lab.records.is_empty());
     assert!(lab.events.iter().any(|event| matches!(event, Event::Down { why: CloseReason::PeerSilent, .. })));
     drop(client);
+}
+
+#[test]
+fn peer_that_returns_during_the_last_wait_keeps_its_sa() {
+    let (mut lab, mut client) = connected();
+    lab.sleep_seconds(30 + 50);
+    for _ in 0..40 {
+        let sent = lab.sleep(1_000);
+        lab.continue_with(&mut client, &sent);
+    }
+    assert!(lab.only().outstanding.is_none());
 }
 
 //= test IK-87

@@ -331,6 +331,22 @@ fn command_for_replaced_sa_reaches_successor() {
     assert!(lab.records.is_empty(), "{:?}", lab.records);
 }
 
+#[test]
+fn rekey_whose_responses_are_lost_completes_at_the_last_retransmission_of_strongswan() {
+    for is_child in [false, true] {
+        let mut lab = Lab::new();
+        lab.gateway.connections[0].dpd_ms = 0;
+        let mut client = lab.connect(client_config("alice"));
+        let child = client.children()[0].spi_in;
+        let command = if is_child { ClientCommand::RekeyChild(child) } else { ClientCommand::RekeyIke };
+        let rekey = lab.client_command(&mut client, command);
+        lab.deliver_all(&rekey);
+        assert_eq!(lab.sleep_seconds(90).len(), 0, "a Delete would end the only SA that the peer has");
+        lab.settle(&mut client, rekey);
+        assert_eq!((lab.only().children.len(), client.children().len()), (1, 1));
+    }
+}
+
 /// `Lab::sleep` fails if a deadline stays due.
 #[test]
 fn replaced_sa_waits_for_its_delete_without_liveness_checks() {

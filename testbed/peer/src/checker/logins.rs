@@ -19,7 +19,7 @@ use crate::report::require;
 const GRACE_MS: u64 = 3_000;
 const COMMIT_MS: u64 = 500;
 const CLOSING_MS: u64 = 80_000;
-const REPLACED_MS: u64 = 110_000;
+const REPLACED_MS: u64 = 100_000 + CLOSING_MS;
 /// Twice as many are allowed for `REPLACED_MS` after a takeover.
 const IKE_SAS: usize = 6;
 /// (At once, a second), including the gateway's own requests.
