@@ -186,6 +186,17 @@ fn networks(lab: &Lab) -> Vec<String> {
 }
 
 #[test]
+fn site_that_starts_two_ike_sas_with_initial_contact_keeps_both() {
+    let mut lab = for_eight_networks();
+    for network in ["10.20.0.0/24", "10.20.1.0/24"] {
+        lab.sleep(20);
+        let local_ts = selectors(&[network]);
+        lab.connect(Config { local_ts, ask_ip4: false, initial_contact: true, ..client_config("site") });
+    }
+    assert_eq!(networks(&lab), ["10.20.0.0/24", "10.20.1.0/24"]);
+}
+
+#[test]
 fn delayed_login_of_a_site_is_refused() {
     let mut lab = for_eight_networks();
     let config =

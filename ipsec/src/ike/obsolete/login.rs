@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::networks::{can_coexist, coexisting_max, is_succeeded_by, siblings_max};
-use super::{Facts, Verdict, has_overtaken, limit, verdict};
+use super::{Facts, Verdict, has_overtaken, is_just_started, limit, verdict};
 use crate::ike::Context;
 use crate::ike::diagnosis::{Cause, Reason};
 use crate::ike::nodes::{NodeState, Nodes};
@@ -96,6 +96,8 @@ impl Older {
         let may_coexist = request.sa().is_some() || coexisting_max(connection) > 1;
         for (old, facts) in &mut self.sas {
             facts.has_other_networks = may_coexist && can_coexist(connection, old, new);
+            // A site that starts several IKE SAs at once sends INITIAL_CONTACT in each.
+            facts.is_simultaneous |= facts.has_other_networks && is_just_started(old, ctx);
             // A reauthentication that yields no tunnel leaves the old one in place.
             facts.loses_address &= !new.inner_addresses.is_empty();
             facts.blocks_login = old.inner_addresses.iter().any(|ip| lacks(ip.is_ipv4()));

@@ -39,7 +39,7 @@ struct Facts {
     is_sibling: bool,
     /// The older one carries only other networks than the login requests.
     has_other_networks: bool,
-    /// We have just initiated it, so the peer may not have known of it.
+    /// It has just been started, by us or for other networks, so the peer may not have known of it.
     is_simultaneous: bool,
     /// The peer would open it again after a Delete.
     is_reopened: bool,
@@ -72,12 +72,13 @@ impl Facts {
         let is_site = connection.pools.is_empty();
         let is_at_same_address = old.path.peer.ip() == new.path.peer.ip();
         let is_one_peer = connection.unique != Unique::Never || connection.starts_automatically();
-        let is_new = ctx.utc.since(old.established_at) < SIMULTANEOUS_START_MS;
         let is_earlier_tunnel =
             old.initiator == Side::Peer && !old.children.is_empty() && !has_overtaken(old, new, ctx);
         Facts {
             is_sibling: is_site && (is_one_peer || is_at_same_address),
-            is_simultaneous: old.initiator == Side::Us && old.inner_addresses.is_empty() && is_new,
+            is_simultaneous: old.initiator == Side::Us
+                && old.inner_addresses.is_empty()
+                && is_just_started(old, ctx),
             is_reopened: is_site && is_earlier_tunnel && is_at_same_address && is_recent(old, ctx),
             is_on_same_path: is_on_same_path(old, new),
             ..Facts::default()
@@ -92,6 +93,10 @@ fn has_overtaken(other: &IkeRecord, attempt: &IkeRecord, ctx: &Context<'_>) -> b
 
 fn is_on_same_path(old: &IkeRecord, new: &IkeRecord) -> bool {
     [old.path, old.ike_path()].iter().any(|it| (it.local, it.peer) == (new.path.local, new.path.peer))
+}
+
+fn is_just_started(record: &IkeRecord, ctx: &Context<'_>) -> bool {
+    ctx.utc.since(record.established_at) < SIMULTANEOUS_START_MS
 }
 
 fn is_recent(record: &IkeRecord, ctx: &Context<'_>) -> bool {
