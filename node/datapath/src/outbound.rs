@@ -90,22 +90,31 @@ impl<C: Clock> EventLoop<C> {
         Ok(packets > 0)
     }
 
-    /// Writes this iteration's ICMP errors and replies to translated connections to the TUN device.
+    /// Writes this iteration's ICMP errors and replies to translated connections to the TUN device. An error counts as a packet
+    /// from its tunnel, so it is relayed if another node's kernel tracks the flow.
     pub fn write_replies(&mut self) {
-        let has_lease = self.core.holds_lease();
-        let replies = &mut self.core.replies;
-        if replies.ranges.is_empty() {
+        if self.core.replies.octets.is_empty() {
             return;
         }
+        let mut octets = std::mem::take(&mut self.core.replies.octets);
+        for (from, error) in self.core.replies.errors.drain(..) {
+            if !self.core.transit.defer_if_routed(from, &octets, &error) {
+                self.coalescer.push(&octets, error);
+            }
+        }
+        self.core.route_deferred(&octets, &mut self.coalescer);
+        let has_lease = self.core.holds_lease();
+        let replies = &mut self.core.replies;
         for range in replies.ranges.drain(..) {
-            self.coalescer.push(&replies.octets, range);
+            self.coalescer.push(&octets, range);
         }
         if has_lease {
-            self.inside.send(&mut replies.octets, &mut self.coalescer);
+            self.inside.send(&mut octets, &mut self.coalescer);
         } else {
             self.coalescer.clear();
         }
-        replies.octets.clear();
+        octets.clear();
+        replies.octets = octets;
         replies.in_iteration = 0;
     }
 }
@@ -217,7 +226,7 @@ impl<C: Clock> WorkerCore<C> {
             match pmtu::too_long(flow, packets.longest()) {
                 TooLong::SendIcmp => {
                     if let Some(packet) = packets.next() {
-                        self.replies.too_big(now, sender.route.peer, packet, flow, mtu);
+                        self.replies.too_big(now, (child.segment(), sender.route.peer), packet, flow, mtu);
                         sender.stats.drops.count(DropReason::TooBig);
                     }
                     return Err(DropReason::TooBig);

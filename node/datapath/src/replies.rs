@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use ipsec::esp::hash::NumberHasher;
 use ipsec::esp::{Flow, pmtu};
-use ipsec::types::Millis;
+use ipsec::types::{Millis, Segment};
 
 /// Maximum ICMP errors per loop iteration. Other senders get theirs when they retry.
 const ERRORS_PER_ITERATION: usize = 8;
@@ -24,6 +24,8 @@ const COUNTERS: usize = 256;
 pub(super) struct Replies {
     pub octets: Vec<u8>,
     pub ranges: Vec<Range<usize>>,
+    /// The ICMP errors in `octets`, each with the segment of the tunnel that it is about.
+    pub errors: Vec<(Segment, Range<usize>)>,
     pub in_iteration: usize,
     second: u64,
     in_second: u16,
@@ -36,6 +38,7 @@ impl Default for Replies {
         Replies {
             octets: Vec::new(),
             ranges: Vec::new(),
+            errors: Vec::new(),
             in_iteration: 0,
             second: 0,
             in_second: 0,
@@ -52,7 +55,14 @@ impl Replies {
     }
 
     /// Reports to the sender of `packet` that it exceeds the `mtu` of the tunnel to `peer`, unless a limit is reached.
-    pub fn too_big(&mut self, now: Millis, peer: SocketAddr, packet: &[u8], flow: &Flow, mtu: usize) {
+    pub fn too_big(
+        &mut self,
+        now: Millis,
+        (segment, peer): (Segment, SocketAddr),
+        packet: &[u8],
+        flow: &Flow,
+        mtu: usize,
+    ) {
         if self.second != now.0 / 1_000 {
             self.second = now.0 / 1_000;
             self.in_second = 0;
@@ -69,7 +79,7 @@ impl Replies {
         let len = pmtu::too_big_reply(packet, flow, mtu, &mut self.octets[start..]);
         self.octets.truncate(start + len.unwrap_or(0));
         if let Some(len) = len {
-            self.ranges.push(start..start + len);
+            self.errors.push((segment, start..start + len));
             self.in_iteration += 1;
             self.in_second += 1;
             self.by_sender[sender] += 1;
@@ -93,16 +103,16 @@ mod tests {
             let mut packet =
                 vec![0x45, 0, 0x05, 0xdc, 0, 0, 0x40, 0, 64, 17, 0, 0, 10, 0, 0, sender, 10, 9, 0, 1];
             packet.resize(1_500, 0);
-            let before = replies.ranges.len();
+            let before = replies.errors.len();
             replies.in_iteration = 0;
             replies.too_big(
                 Millis(0),
-                ([203, 0, 113, 9], port as u16).into(),
+                (Segment(0), ([203, 0, 113, 9], port as u16).into()),
                 &packet,
                 &Flow::of(&packet).unwrap(),
                 1_400,
             );
-            replies.ranges.len() - before
+            replies.errors.len() - before
         };
         let floods: [fn(u32) -> (u8, u32); 2] =
             [|turn| (1, 1_000 + turn % 100), |turn| (1 + turn as u8 % 100, 1_000)];

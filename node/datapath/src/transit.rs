@@ -87,7 +87,13 @@ impl Transit {
             let sample = Flow::of(packet).ok().filter(|flow| self.routes.contains(flow.source));
             self.samples.extend(sample.map(|flow| (from, flow)));
         }
-        let is_routed = destination(packet).is_some_and(|ip| self.routes.contains(ip));
+        self.defer_if_routed(from, arena, inner)
+    }
+
+    /// Like `defer`, for a packet that says nothing about the peer's routes.
+    #[inline]
+    pub fn defer_if_routed(&mut self, from: Segment, arena: &[u8], inner: &Range<usize>) -> bool {
+        let is_routed = destination(&arena[inner.clone()]).is_some_and(|ip| self.routes.contains(ip));
         if is_routed {
             self.deferred.push((from, inner.clone()));
         }

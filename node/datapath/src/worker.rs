@@ -264,8 +264,8 @@ impl<C: Clock> EventLoop<C> {
             self.core.table.request_block(child, now);
         }
         self.core.flush();
-        self.core.flush_relay();
         self.write_replies();
+        self.core.flush_relay();
         let has_pending = self.report(now)
             | (self.core.waiting.len() > 0)
             | !self.core.traps.is_idle()

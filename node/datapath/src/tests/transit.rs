@@ -90,6 +90,17 @@ fn decrypted_packet_is_written_to_the_tun_of_the_sites_owner() {
 }
 
 #[test]
+fn error_about_an_oversized_packet_is_written_to_the_tun_of_the_sites_owner() {
+    let ((mut first, sent), mut second) = (clients_owner(), TestWorker::serving(1_000));
+    first.enter(HIGH, site("10.1.0.0", 16, "0.0.0.0", 0));
+    first.receive_inner(&downstream(1_472));
+    assert!(first.inside.take().is_empty());
+    deliver_frames(&sent, &mut second);
+    let errors = second.inside.take();
+    assert_eq!((errors.len(), &errors[0][20..22]), (1, &[3, 4][..]), "fragmentation needed");
+}
+
+#[test]
 fn packet_whose_replies_take_another_nodes_tunnel_is_reported() {
     let (mut env, _) = clients_owner();
     let report = |env: &mut TestWorker| {
