@@ -17,6 +17,8 @@ scenarios! {
     "checks::no_false_moves" => no_false_moves,
     /// on a private VLAN only the next hop counts, and its failure is remembered across a restart
     "checks::private_vlan_and_restart" => private_vlan_and_restart,
+    /// a node that joins with a dead port, and so has never passed a check, is evacuated until the port works
+    "checks::join_with_dead_port" => join_with_dead_port,
     /// a node with a dead port whose planned move stalls is fenced
     "checks::stalled_move" => stalled_move,
 }
@@ -162,6 +164,19 @@ fn private_vlan_and_restart(env: &TestEnv) -> Result {
         ensure!(!was_evacuated || got.is_none(), "a restart ended the evacuation: {got:?}");
     }
     Ok(())
+}
+
+fn join_with_dead_port(env: &TestEnv) -> Result {
+    let mut cluster = Cluster::build(env, ClusterSpec::relaxed())?;
+    let (edge, fault) = (cluster.edges().last().context("no node")?, DeadPort(Net::Outside));
+    fault.inject(&cluster, edge)?;
+    cluster.form(2, &Gateway::default().toml())?;
+    cluster.join(edge)?;
+    cluster.node(edge).wait_raised("evacuated", "critical")?;
+    cluster.wait_evacuated(edge)?;
+    fault.repair(&cluster, edge)?;
+    cluster.node(edge).wait_cleared("evacuated")?;
+    cluster.wait_balanced().map(drop)
 }
 
 fn stalled_move(env: &TestEnv) -> Result {

@@ -160,6 +160,9 @@ async fn read_links(
         let mut wanted = wanted.into_iter();
         for entry in wanted.by_ref().take(ROUTES_MAX) {
             link.routes.insert(entry.route.to.to_string());
+            if entry.route.via == Via::Link(index) && entry.route.to.prefix > 0 {
+                link.subnets.push(entry.route.to);
+            }
             link.next_hops.extend(entry.router.filter(|_| link.next_hops.len() < NEXT_HOPS_MAX));
         }
         link.unchecked_routes =

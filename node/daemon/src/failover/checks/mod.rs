@@ -58,6 +58,8 @@ pub struct Link {
     pub mtu: u32,
     /// The address that the other nodes probe.
     pub own: Option<IpAddr>,
+    /// The networks that the device reaches without a router.
+    pub subnets: Vec<ipsec::policy::Network>,
     pub next_hops: BTreeSet<IpAddr>,
     pub monitored: Vec<IpAddr>,
     /// The networks that are routed through the device.
@@ -66,6 +68,12 @@ pub struct Link {
     pub unchecked_routes: Arc<BTreeSet<String>>,
     /// The sysctl to set, if IPv6 forwarding makes the device ignore router advertisements.
     pub advertisements_fix: Option<String>,
+}
+
+impl Link {
+    fn is_on_link(&self, ip: IpAddr) -> bool {
+        self.subnets.iter().any(|subnet| subnet.contains(ip))
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

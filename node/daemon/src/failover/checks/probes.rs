@@ -47,6 +47,8 @@ pub struct Target {
     echo: Box<dyn Echo>,
     /// The largest probe that has ever returned.
     pub proven: Option<Size>,
+    /// The address answers another gateway on the same subnet.
+    pub answers_others: bool,
     pub outcome: CheckOutcome,
     next_round: u8,
     /// Rounds that have been sent since a reply arrived, however late that was.
@@ -65,6 +67,11 @@ struct Round {
 impl Probes {
     pub fn is_measuring(&self) -> bool {
         self.burst_left > 0
+    }
+
+    /// Returns whether no address has ever answered, as on a network that filters pings, or behind a miswired port.
+    pub fn is_unproven(&self) -> bool {
+        self.targets.values().all(|target| target.proven.is_none())
     }
 
     /// To be called shortly after `round`, while measuring. If every reply arrives later, the probes wait in a queue.
@@ -90,7 +97,10 @@ impl Probes {
             true => CLEAN_ROUNDS,
             false => self.burst_left.saturating_sub(1),
         };
+        let is_unproven = self.is_unproven();
         for target in self.targets.values_mut() {
+            // After the first reply, a silent address is more likely to filter this node's probes.
+            target.answers_others &= is_unproven;
             target.outcome = match target.evaluate(port_works) {
                 outcome if outcome.has_failed() && is_congested && has_replies => CheckOutcome::Congested,
                 outcome => outcome,
@@ -105,6 +115,7 @@ impl Target {
         Target {
             echo,
             proven,
+            answers_others: false,
             outcome: CheckOutcome::Unknown,
             next_round: 0,
             unheard: SILENT_ROUNDS,
@@ -129,7 +140,8 @@ impl Target {
         let regular = if is_burst && self.has_replies() { BURST } else { SINGLE };
         let trial = if self.next_round.is_multiple_of(TRIAL_ROUNDS) { EXTRA_SMALL | EXTRA_FULL } else { 0 };
         let sent = match self.proven {
-            None => trial,
+            None if !self.answers_others => trial,
+            None => regular,
             Some(Size::Small) => regular | (trial & EXTRA_FULL),
             Some(Size::Full) if self.latest(1).any(Round::has_loss) => regular | EXTRA_SMALL,
             Some(Size::Full) => regular,

@@ -64,6 +64,19 @@ impl Side {
         targets.map(result).collect()
     }
 
+    /// Returns whether only the results of other gateways can show that the port does not work.
+    pub fn needs_comparison(&self) -> bool {
+        self.probes.is_unproven() && self.probes.targets.keys().any(|ip| self.link.is_on_link(*ip))
+    }
+
+    /// Lets the check of a neighbour fail although it has never succeeded here, if it is among the `passed` checks of others.
+    pub fn expect_replies<'r>(&mut self, passed: impl Iterator<Item = &'r CheckResult>) {
+        let addresses = passed.filter_map(|it| it.target.parse().ok()).filter(|ip| self.link.is_on_link(*ip));
+        for ip in addresses {
+            self.probes.targets.entry(ip).and_modify(|target| target.answers_others = true);
+        }
+    }
+
     /// Compares the routes with those that the side has had.
     pub fn check_routes(&mut self, side: usize, proven: &mut Proven, is_evacuated: bool) -> Vec<CheckResult> {
         let is_obsolete = |route: &String| {

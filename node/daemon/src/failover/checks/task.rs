@@ -34,7 +34,7 @@ const ROUND_MIN: Duration = Duration::from_millis(200);
 const PROMPT: Duration = Duration::from_millis(10);
 /// Rounds after which this node's results are too old to report.
 const STALE_ROUNDS: u32 = 3;
-/// Rounds between requests for the addresses of a node that has not reported them.
+/// Rounds between requests for the addresses of a node that has not reported them, or for the results that a side needs.
 const ADDRESS_ROUNDS: u64 = 5;
 /// Rounds for which the alarm outlasts the last failure, so that intermittent loss raises it once.
 const ALARM_ROUNDS: u64 = 10;
@@ -171,12 +171,20 @@ impl Checks {
         let problems: Vec<String> =
             own.iter().filter_map(|result| describe(result, &state, &*self.network)).collect();
         let must_compare = !problems.is_empty() || self.is_held();
-        let is_due = |node| !self.addresses.contains_key(node) && self.round.is_multiple_of(ADDRESS_ROUNDS);
+        let is_unproven = self.sides.iter().any(Side::needs_comparison);
+        let is_due = |node| {
+            (is_unproven || !self.addresses.contains_key(node)) && self.round.is_multiple_of(ADDRESS_ROUNDS)
+        };
         let distant = if must_compare { self.behind_witness(&state) } else { Vec::new() };
         let direct = others.iter().filter(|it| distant.iter().all(|(node, _)| node.id != it.id));
         let direct = direct.filter(|it| must_compare || is_due(&it.id)).map(|it| (*it, None));
         let asked: Vec<_> = direct.chain(distant.iter().map(|(node, via)| (*node, Some(*via)))).collect();
         let mut results = self.gather(&asked).await;
+        for (at, side) in (0..).zip(&mut self.sides) {
+            side.expect_replies(
+                results.0.values().flatten().filter(|it| it.side == at && it.outcome().has_passed()),
+            );
+        }
         results.0.insert(me, own);
         let can_compare = self.ctx.cluster.is_started() && !self.ctx.monitor.is_isolated();
         if must_compare && can_compare {
