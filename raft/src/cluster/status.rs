@@ -13,8 +13,8 @@ use crate::types::LogActivity;
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Cluster {
-    /// An echo of this length exceeds what Ethernet carries, so that a segment is as large as the MTU of both ends allows.
-    pub const LARGE_ECHO_LEN: usize = 2_000;
+    /// An echo of this length fills the largest segment that a link sends.
+    pub const LARGE_ECHO_LEN: usize = crate::transport::SEGMENT_LEN_MAX;
 
     /// Returns whether the node's actors are running; see `follow_members`.
     pub fn is_started(&self) -> bool {

@@ -22,7 +22,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
@@ -45,6 +45,9 @@ use crate::timing::Backoff;
 
 /// A process exit is detected by the second attempt at the latest, and a restart within the longest delay.
 const RETRY: Backoff = Backoff { first: Duration::from_millis(5), longest: Duration::from_millis(200) };
+
+/// The most bytes in a TCP segment. With larger ones, a path that loses jumbo frames would pass the echoes and stall the log.
+pub const SEGMENT_LEN_MAX: usize = 2_000;
 
 /// The retry delay after either side rejected the other, which is unlikely to change soon.
 const RETRY_REJECTED: Duration = Duration::from_millis(500);
@@ -236,13 +239,20 @@ async fn connect(shared: &LinksContext, lanes: &Lanes, lane: Lane) -> Result<Con
 }
 
 async fn open(address: SocketAddr, timeout: Duration) -> (SocketAddr, Result<TcpStream, DialError>) {
-    let opened = match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
+    let opened = match tokio::time::timeout(timeout, connect_tcp(address)).await {
         Ok(Ok(tcp)) => Ok(tcp),
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Err(DialError::Refused),
         Ok(Err(error)) => Err(network(error)),
         Err(_) => Err(DialError::Network("the connection attempt timed out".into())),
     };
     (address, opened)
+}
+
+/// The limit on the segments applies to both directions, and must be set before the handshake.
+async fn connect_tcp(address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    SockRef::from(&socket).set_tcp_mss(SEGMENT_LEN_MAX as u32)?;
+    socket.connect(address).await
 }
 
 /// Returns the error of a dial from those on its `paths`. It is `Refused` only if every path refused, because a takeover
@@ -339,6 +349,15 @@ fn tls_error(error: io::Error) -> DialError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn neither_end_sends_jumbo_segments() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let dialled = connect_tcp(listener.local_addr().unwrap()).await.unwrap();
+        for end in [dialled, listener.accept().await.unwrap().0] {
+            assert!(SockRef::from(&end).tcp_mss().unwrap() as usize <= SEGMENT_LEN_MAX);
+        }
+    }
 
     #[test]
     fn only_repeated_short_connections_delay_the_next_attempt() {

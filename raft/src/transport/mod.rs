@@ -48,6 +48,7 @@ pub use crate::proto::transport::LeaderProof;
 pub use accept::{JoinHandler, JoinStream};
 pub use context::{PeerRpcHandler, StallAllowance};
 pub use counters::{LinkCounters, LinkRefusal};
+pub(crate) use dial::SEGMENT_LEN_MAX;
 pub(crate) use frame::APPEND_LEN_MAX;
 pub use notice::recovery_notice;
 pub use paths::PathState;
