@@ -298,7 +298,7 @@ impl Judge {
     fn check_connection(&self, evidence: Evidence<'_>, judgement: &mut Judgement) {
         let Some(leader) = evidence.leader else { return };
         let has_report = evidence.reports.contains_key(&leader);
-        let works = |voter: &NodeId| has_report && !evidence.of(leader, *voter).any(Symptoms::SEVERE);
+        let works = |voter: &NodeId| has_report && !evidence.of(leader, *voter).any(Symptoms::FAULTS);
         let needed = [leader].into_iter().chain(evidence.voters.iter().flatten().copied().filter(works));
         let mut peers = needed.filter_map(|node| Some((node, self.peers.get(&node)?)));
         let mut faults = peers.clone().map(|(node, peer)| (node, peer.measured().only(Symptoms::LINK)));

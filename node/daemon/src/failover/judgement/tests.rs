@@ -433,6 +433,7 @@ fn promotion_needs_links_to_the_leader_and_its_working_voters() {
         (&[Udp(C, A)], Some((A, Symptoms::UDP_OUT))),
         (&[Tcp(B, C)], Some((B, Symptoms::TCP_IN))),
         (&[Tcp(B, C), Tcp(B, A)], None),
+        (&[Large(B, C), Large(B, A)], None),
         (&[Old(A), Udp(C, A)], Some((A, Symptoms::UDP_OUT))),
     ] {
         let judgement = Judges::new(false).run(ROUNDS, defects).remove(&C).unwrap();
