@@ -94,7 +94,7 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
         .await
         .map_err(|error| incarnation_error(error, public))?;
     // The incarnation has cleared the flag, and the first heartbeats would attract segments.
-    if *node.evacuated.borrow() {
+    if node.cannot_forward() {
         carrier::replicate_cut_off(&cluster, true).await;
     }
     // With the incarnation, this node has applied every Child SA that its previous process knew.

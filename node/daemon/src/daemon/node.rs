@@ -159,6 +159,13 @@ impl Node {
         );
     }
 
+    /// Returns whether `watch_network` would report a fault now. Call it before the checks start.
+    pub fn cannot_forward(&self) -> bool {
+        let network = self.network.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_unable = |(_, impaired): &CheckInputs| *impaired.borrow() || self.gateway.is_unusable();
+        *self.evacuated.borrow() || network.as_ref().is_some_and(is_unable)
+    }
+
     /// Makes a gateway give up its segments while its host is `impaired`, or its checks of `network` fail.
     pub fn watch_network(&self, network: Box<dyn checks::Network>, impaired: watch::Receiver<bool>) {
         *self.network.lock().unwrap_or_else(PoisonError::into_inner) = Some((network, impaired.clone()));
