@@ -47,6 +47,9 @@ use crate::signature::{PrivateKeyError, SigningKey, VerifyingKey};
 /// How far the clock of a CA or an OCSP responder may be ahead.
 pub const CLOCK_SKEW_S: i64 = 300;
 
+/// The extended key usage of a TLS server, which Windows and Apple's clients require of a gateway.
+pub const SERVER_AUTH: &[usize] = &[1, 3, 6, 1, 5, 5, 7, 3, 1];
+
 /// A parsed certificate.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificate {
@@ -203,6 +206,11 @@ impl Certificate {
     /// Returns the first distribution points that can be fetched: those with an HTTP or HTTPS URL.
     pub fn http_crl_urls(&self) -> impl Iterator<Item = &String> {
         self.crl_urls.iter().flatten().filter(|url| is_http(url)).take(trust::URLS_MAX)
+    }
+
+    /// Returns whether it has an extended key usage that lacks `purpose`.
+    pub fn excludes_purpose(&self, purpose: &[usize]) -> bool {
+        self.restrictions.purposes.as_ref().is_some_and(|all| all.iter().all(|it| it != purpose))
     }
 
     /// `now` is in Unix seconds.

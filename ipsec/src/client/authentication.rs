@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crypto::certificate::{Certificate, Credential, TrustStore};
+use crypto::certificate::{Certificate, Credential, SERVER_AUTH, TrustStore};
 use crypto::hash::ct_eq;
 
 use crate::ike::keys;
@@ -102,8 +102,6 @@ impl Certificates {
             && chain.first().is_some_and(|it| identity.is_named_by(it))
     }
 }
-
-const SERVER_AUTH: &[usize] = &[1, 3, 6, 1, 5, 5, 7, 3, 1];
 
 fn verify_signature(
     trust_store: &TrustStore,

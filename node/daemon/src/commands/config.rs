@@ -25,16 +25,15 @@ use node_config::GatewaySource;
 use node_config::active::conflicts;
 use node_config::active::conflicts::Conflict;
 use node_config::active::source_of;
-use node_config::expiry::Expiry;
 use node_control::config::{ConfigSource, ConfigStore, Enforced, blocking, revision_conflict};
 use node_control::radius_restrictions::Support;
 use node_control::{ControlResult, Handle, call};
 use node_observe::Event;
-use node_pki::record::format_time;
 use raft::state::{Configuration, Configure, Effect, NodeId, Refusal, State};
 use raft::{Cluster, ProposeError};
 
 use super::applied::FAULTY_OWNER;
+use super::own_certificates::{newly_expired, newly_unacceptable};
 use super::path_rules::PathReports;
 use super::timestamp;
 use crate::cluster::method;
@@ -105,6 +104,7 @@ impl ConfigStore for Daemon {
         blocking(move || {
             let (impact, mut notices) = impact(&state, &old, &new, utc);
             notices.extend(paths.notices(&old, &new, now_s));
+            notices.extend(newly_unacceptable(&old, &new));
             let conflicts = new_conflicts(&state, &nodes, &old, &new).into_iter().chain(paths.conflict(&new));
             let conflicts = conflicts.chain(newly_expired(&old, &new, now_s)).collect();
             ConfigPreview { impact, conflicts, notices }
@@ -350,18 +350,6 @@ fn new_conflicts(
     found.into_iter().map(|(text, names)| format!("on {}: {text}", names.join(", "))).collect()
 }
 
-/// Describes the gateway's expired certificates that `new` would bring back, as after a rollback. No client accepts them.
-fn newly_expired(old: &Gateway, new: &Gateway, now_s: i64) -> BTreeSet<String> {
-    let expired = |gateway: &Gateway| -> BTreeSet<String> {
-        let own =
-            gateway.connections.iter().filter_map(|it| it.credential()).flat_map(|it| it.chain_at(now_s));
-        let expiries =
-            own.filter(|it| it.valid.1 < now_s).filter_map(|it| Expiry::of(it, now_s, format_time));
-        expiries.map(|expiry| expiry.text).collect()
-    };
-    &expired(new) - &expired(old)
-}
-
 /// Returns the counts, and notices that name the peers whose connections end or that may lack a required PPK.
 fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (ConfigImpact, Vec<String>) {
     let mut interrupted: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
@@ -413,27 +401,4 @@ fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (Con
         format!("the tunnels of {peers} stay up but may lack the required PPK; pontoon terminate ends them")
     });
     (impact, notices.chain(ppk_notice).collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::ca::{Ca, Key};
-
-    #[test]
-    fn expired_certificate_is_a_conflict_unless_it_is_in_force() {
-        let own = Ca::root("corp").issue("gateway", &["gw.example.org"], Key::P256);
-        let toml = "version = 1\n[connections.a]\nremote.auth = 'psk'\n\
-                    children.net = { local_ts = '10.0.0.0/8', remote_ts = '192.168.0.0/16' }\n\
-                    local = { id = 'gw.example.org', auth = 'cert', cert = 'pem', key = 'key' }";
-        let files = [("pem", own.certificate), ("key", own.key)];
-        let files = files.map(|(name, text)| (name.to_owned(), text.into_bytes().into())).into();
-        let source = GatewaySource { toml: toml.to_owned(), files };
-        let (certified, _) = node_config::compile_committed(&source, 1).unwrap();
-        let until = certified.connections[0].credential().unwrap().certificate().valid.1;
-        let other = Gateway::default();
-        for (old, now_s, count) in [(&other, until, 0), (&other, until + 1, 1), (&certified, until + 1, 0)] {
-            assert_eq!(newly_expired(old, &certified, now_s).len(), count);
-        }
-    }
 }

@@ -22,6 +22,7 @@ pub mod initiate;
 pub mod leave;
 mod log;
 pub mod membership;
+mod own_certificates;
 mod path_rules;
 mod pki;
 mod profile;
