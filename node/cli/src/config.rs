@@ -227,7 +227,7 @@ pub fn print_applied(applied: &ConfigApplied, context: &Context) -> Result<Exit,
     if !is_shown && !applied.notices.is_empty() {
         context.out.warn(&notes(&applied.notices));
     }
-    context.finish(applied, applied_text, |applied| change_rows(&applied.changes))
+    context.finish_change((applied, &[]), applied_text, |applied| change_rows(&applied.changes))
 }
 
 /// Returns whether both streams lead to one terminal, pipe or file.
@@ -411,23 +411,25 @@ pub fn history_text(history: &ConfigHistory) -> String {
     }
     let mut table = Rows::new(&["revision>", "applied", "by", "comment"]);
     for about in &history.revisions {
-        let comment = match (about.rollback_of, &about.comment) {
-            (Some(old), _) => format!("rollback to {old}"),
-            (None, comment) => comment.as_deref().unwrap_or_default().escape_debug().to_string(),
-        };
+        let comment = remarks(about);
         table.push(vec![about.revision.to_string(), about.applied_at.clone(), about.node.clone(), comment]);
     }
     table.table()
 }
 
 fn about_line(about: &ConfigRevision) -> String {
-    let mut line = format!("revision {}, applied {} on {}", about.revision, about.applied_at, about.node);
-    match (about.rollback_of, &about.comment) {
-        (Some(old), _) => line.push_str(&format!(", a copy of revision {old}")),
-        (None, Some(comment)) => line.push_str(&format!(": {}", comment.escape_debug())),
-        (None, None) => {}
+    let line = format!("revision {}, applied {} on {}", about.revision, about.applied_at, about.node);
+    match remarks(about).as_str() {
+        "" => line,
+        remarks => format!("{line}: {remarks}"),
     }
-    line
+}
+
+/// Returns a revision's comment, and which earlier one it equals. Both a rollback and `apply` can make such a copy.
+fn remarks(about: &ConfigRevision) -> String {
+    let comment = about.comment.iter().map(|it| it.escape_debug().to_string());
+    let copy = about.rollback_of.map(|old| format!("a copy of revision {old}"));
+    Vec::from_iter(comment.chain(copy)).join("; ")
 }
 
 fn changes<'a>(changes: impl IntoIterator<Item = &'a ConfigChange>) -> String {

@@ -17,6 +17,11 @@ pub fn execute(context: &Context) -> Result<Exit, UserError> {
     for missing in &document.unanswered {
         context.out.warn(&format!("warning: the errors on {} are missing: {}", missing.node, missing.why));
     }
+    if context.call(call::Status).is_ok_and(|status| !status.quorum.has_quorum) {
+        context
+            .out
+            .warn("warning: this node has no quorum, so it serves none of these tunnels; see pontoon status");
+    }
     for it in document.connections.iter().filter(|it| !it.left_out.is_empty()) {
         let missing = node_api::text::abridged(&it.left_out, LEFT_OUT_NAMED_MAX, ", ");
         context.out.warn(&format!(

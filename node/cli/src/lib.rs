@@ -124,6 +124,9 @@ pub struct Global {
     #[arg(long, global = true, env = "PONTOON_SOCKET", value_name = "PATH", default_value = node_toml::CONTROL_SOCKET)]
     #[arg(hide_env = true, hide_default_value = true)]
     pub socket: PathBuf,
+    /// Whether `socket` is from the command line.
+    #[arg(skip)]
+    pub is_socket_typed: bool,
     #[command(flatten)]
     pub remote: remote::RemoteArgs,
     /// Output format: table, json (with "schema": 1), or tsv (with a header line)
@@ -375,6 +378,7 @@ fn parse_arguments(args: Vec<OsString>) -> Result<Cli, clap::Error> {
     let matches = help::with_groups(Cli::command()).try_get_matches_from(args)?;
     let mut cli = Cli::from_arg_matches(&matches)?;
     let is_typed = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
+    cli.global.is_socket_typed = is_typed("socket");
     cli.global.remote.api.take_if(|url| !is_typed("api") && (url.is_empty() || is_typed("socket")));
     if cli.global.remote.api.is_none() && (is_typed("api_token_file") || is_typed("api_ca")) {
         let kind = clap::error::ErrorKind::MissingRequiredArgument;

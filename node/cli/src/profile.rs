@@ -91,7 +91,11 @@ pub fn execute(args: &ProfileArgs, context: &Context) -> Result<Exit, UserError>
             reply = call(Some(typed))?;
         }
     }
-    let done = write(reply, user, path.as_deref(), context)?;
+    let serial = reply.settings.serial.clone();
+    let done = write(reply, user, path.as_deref(), context).map_err(|error| match serial {
+        Some(serial) => error.hint(format!("pontoon pki revoke {user} --serial {serial}   (it was issued)")),
+        None => error,
+    })?;
     for warning in &done.settings.warnings {
         context.out.warn(&format!("warning: {warning}"));
     }

@@ -151,7 +151,9 @@ fn child_block(child: &ChildSa) -> String {
         .filter(|(_, count)| **count > 0)
         .map(|(reason, count)| format!("{} {reason}", grouped(*count)))
         .collect();
-    let dropped = if dropped.is_empty() { "none".to_owned() } else { dropped.join(", ") };
+    // Most reasons are not counted for each child, so an empty list does not mean that nothing was dropped.
+    let dropped =
+        if dropped.is_empty() { String::new() } else { format!("; dropped: {}", dropped.join(", ")) };
     let mut text =
         format!("  {}: child, {}, {}, {encap}\n", child.name, variant_name(&child.state), child.suite);
     let traffic = |spi, bytes, packets| {
@@ -160,7 +162,7 @@ fn child_block(child: &ChildSa) -> String {
     let inbound = traffic(child.spi_in, child.bytes_in, child.packets_in);
     let outbound = traffic(child.spi_out, child.bytes_out, child.packets_out);
     let (next, reserved) = (grouped(child.next_number), grouped(child.reserved));
-    text += &format!("    in   {inbound}; dropped: {dropped}\n");
+    text += &format!("    in   {inbound}{dropped}\n");
     text += &format!("    out  {outbound}; next number {next} of {reserved} reserved\n");
     text.push_str(&format!("    {}  <->  {}\n", child.local_ts.join(" "), child.remote_ts.join(" ")));
     if !child.local_map.is_empty() {

@@ -287,13 +287,12 @@ closes 1 tunnel and 2 Child SAs of other tunnels; keeps 3 tunnels authenticated 
 undo:  pontoon config rollback 37
 "
     );
-    let rolled =
-        api::ConfigRevision { revision: 39, comment: None, rollback_of: Some(37), ..revision.clone() };
+    let rolled = api::ConfigRevision { revision: 39, rollback_of: Some(37), ..revision.clone() };
     assert_eq!(
         config::history_text(&api::ConfigHistory { revisions: vec![rolled, revision] }),
         "\
 REVISION  APPLIED                   BY      COMMENT
-      39  2026-01-02T03:04:05.000Z  edge-1  rollback to 37
+      39  2026-01-02T03:04:05.000Z  edge-1  for anna\\n; a copy of revision 37
       38  2026-01-02T03:04:05.000Z  edge-1  for anna\\n
 "
     );

@@ -6,6 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use crypto::Secret;
 use crypto::certificate::IssuerId;
@@ -92,6 +95,11 @@ impl Directory {
                 .hint(format!("pontoon pki init --dir {}", path.display())));
         }
         Directory::read(path, lock(path)?)
+    }
+
+    /// Like `open`, for a command that has more urgent work than the directory of this CA.
+    pub fn open_within(path: &Path, patience: Duration) -> Result<Directory, UserError> {
+        Directory::read(path, lock_within(path, patience)?)
     }
 
     fn read(path: &Path, lock: File) -> Result<Directory, UserError> {
@@ -206,6 +214,16 @@ pub fn lock(path: &Path) -> Result<File, UserError> {
     })
 }
 
+/// Like `lock`, but fails if another process keeps the directory for longer than `patience`.
+fn lock_within(path: &Path, patience: Duration) -> Result<File, UserError> {
+    let (sender, locked) = mpsc::channel();
+    let owned = path.to_owned();
+    // A lock that arrives too late is dropped with the channel.
+    thread::spawn(move || sender.send(lock(&owned)));
+    let in_use = |_| UserError::failed(format!("another command is using {}", path.display()));
+    locked.recv_timeout(patience).map_err(in_use)?
+}
+
 fn authority(path: &Path) -> Result<Authority, UserError> {
     let (certificate, key) = (read(&path.join(CERTIFICATE))?, read(&path.join(KEY))?);
     Authority::load(without_bom(&certificate), without_bom(&key))
@@ -224,4 +242,19 @@ fn read(path: &Path) -> Result<Secret, UserError> {
 
 fn without_bom(file: &Secret) -> &[u8] {
     file.as_bytes().strip_prefix("\u{feff}".as_bytes()).unwrap_or(file.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wait_for_a_locked_directory_ends_and_leaves_no_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let held = lock(dir.path()).unwrap();
+        let error = lock_within(dir.path(), Duration::from_millis(10)).unwrap_err();
+        assert!(error.what.contains("another command is using"), "{}", error.what);
+        drop(held);
+        lock_within(dir.path(), Duration::from_secs(60)).unwrap();
+    }
 }

@@ -79,7 +79,8 @@ pub struct Findings {
 pub fn execute(args: &DoctorArgs, context: &Context) -> Result<Exit, UserError> {
     let mut checks = Vec::new();
     let config = configuration(args.config.as_deref(), &mut checks)?;
-    let socket = config.as_ref().map_or(&context.global.socket, |config| &config.control_socket);
+    let configured = config.as_ref().filter(|_| !context.global.is_socket_typed);
+    let socket = configured.map_or(&context.global.socket, |config| &config.control_socket);
     let status = Client::connect(socket).ok().map(|mut daemon| daemon.call(call::Status, context.timeout()));
     let running = status.is_some();
     let data_dir = config.as_ref().map_or(Path::new(DEFAULT_DATA_DIR), |config| &config.data_dir);
@@ -125,7 +126,9 @@ fn firewall_and_health(config: Option<&NodeConfig>, status: Option<Result<Status
     match status {
         Some(Ok(status)) => checks.extend(health::check(&status.health, has_checked_ports)),
         Some(Err(error)) => checks.push(failed("health", error)),
-        None => {}
+        None => {
+            checks.push(ok("health", "no daemon answers on the control socket, so only the host was checked"))
+        }
     }
     checks
 }

@@ -132,7 +132,7 @@ fn exchange_if_shared(dir: &Path, context: &Context) -> Result<(), UserError> {
     let known = list(None, false, context)?;
     warn_of_earlier_cluster(dir, &known, context);
     if Directory::issuer(dir).is_some_and(|id| has_ca(&known, &hex::encode(id.0))) {
-        let mut directory = Directory::open(dir)?;
+        let mut directory = Directory::open_within(dir, context.timeout())?;
         exchange(&mut directory, &known, context)?.warn(dir, context);
     }
     Ok(())

@@ -72,7 +72,7 @@ pub enum PkiCommand {
         /// Revoke only the certificate with this serial number
         #[arg(long, value_name = "HEX")]
         serial: Option<String>,
-        /// Keep the newest certificate that is not revoked
+        /// Keep only the newest certificate that is not revoked, even if other devices use the others
         #[arg(long, conflicts_with = "serial")]
         superseded: bool,
     },
@@ -235,7 +235,11 @@ fn issue(
                 "set local.cert and local.key in gateway.toml, and apply it".to_owned()
             }
             (CertificateKind::User, true) => {
-                format!("install the new certificate, then: pontoon pki revoke {name} --superseded")
+                // The name's other certificates may be those of other devices.
+                format!(
+                    "install it, then find the old one with  pontoon pki list {name}\n       \
+                     and revoke that with  pontoon pki revoke {name} --serial HEX"
+                )
             }
             (CertificateKind::User, false) => {
                 format!("import {name}.p12 on the device (for a gateway's certificate, use --gateway)")

@@ -258,7 +258,9 @@ fn notices(
     if user.is_none_or(|user| user.end().is_some()) {
         notices.extend(other_ways_in(gateway, name));
         let others = state.records_of_peer(&identity).filter(|record| record.phase == Phase::Established);
-        let others = others.filter(|record| state.certificates().of_sa(record).is_none()).count() as u64;
+        let others =
+            others.filter(|it| it.managed_user().is_none() && state.certificates().of_sa(it).is_none());
+        let others = others.count() as u64;
         if others > 0 {
             let (tunnels, peer) = (counted(others, "tunnel"), shell_quoted(name.as_str()));
             notices.push(format!(
