@@ -232,6 +232,25 @@ fn tunnel_limit_spares_a_peer_that_has_missed_an_earlier_check() {
 }
 
 #[test]
+fn tunnel_limit_spares_a_peer_whose_new_owner_has_not_seen_its_answer() {
+    let mut lab = Lab::new();
+    let connection = &mut lab.gateway.connections[0];
+    (connection.unique, connection.max_tunnels) = (Unique::Never, 2);
+    let mut quiet = [lab.connect(device(1))];
+    let quiet_spi = lab.only().spi;
+    lab.sleep(5_000);
+    lab.connect(device(2));
+    lab.sleep(5_000);
+    let (_, login) = lab.complete_init(device(3));
+    lab.deliver_all(&login);
+    answer(&mut lab, &mut quiet, 1_000);
+    lab.unheard.push(quiet_spi);
+    answer(&mut lab, &mut quiet, 2_000);
+    let established = crate::login_limits::established(&lab);
+    assert_eq!((established.len(), established.contains(&quiet_spi)), (2, true));
+}
+
+#[test]
 fn logins_in_a_row_do_not_all_wait_for_a_check() {
     let mut lab = Lab::new();
     let connection = &mut lab.gateway.connections[0];

@@ -167,18 +167,19 @@ impl Endpoint {
             false => Class::Older,
         };
         all.push(record.clone());
-        // An unanswered request is in the record, so it outlasts a handover, whereas the time of an answer does not.
-        let is_overdue = |it: &IkeRecord| it.outstanding.is_some() && silence_ms(it) >= dpd_ms;
         let checks = sa.count.checks();
-        let by_check = |spi: Spi| {
-            let checks = checks.as_ref()?;
-            let has_answered = known_ms(spi).is_some_and(|ms| ms <= ctx.now.since(checks.at));
-            Some((has_answered, checks.spis.iter().position(|it| *it == spi)?))
+        let checked_as = |spi: Spi| checks.as_ref()?.spis.iter().position(|it| *it == spi);
+        // An unanswered request is in the record, so it outlasts a handover, whereas the time of an answer does not.
+        let is_dead = |it: &IkeRecord| {
+            let is_silent = match checks.as_ref().filter(|_| checked_as(it.spi).is_some()) {
+                Some(checks) => known_ms(it.spi).is_none_or(|ms| ms > ctx.now.since(checks.at)),
+                None => silence_ms(it) >= dpd_ms,
+            };
+            it.outstanding.is_some() && is_silent
         };
-        all.sort_by_key(|it| {
-            let by_silence = Reverse((is_overdue(it), silence_ms(it)));
-            (class(it), by_check(it.spi).unwrap_or((true, usize::MAX)), by_silence, it.established_at)
-        });
+        // The answers have ended the silences, so those that were checked keep their earlier order.
+        let by_silence = |it: &IkeRecord| (checked_as(it.spi).unwrap_or(usize::MAX), Reverse(silence_ms(it)));
+        all.sort_by_key(|it| (class(it), !is_dead(it), by_silence(it), it.established_at));
         let older = Vec::from_iter(all.iter().take_while(|it| class(it) == Class::Older).take(PER_LOGIN));
         // A greater excess is not tolerated for the time of a check, or logins in a row could hold any number of addresses.
         if checks.is_none() && excess == 1 && older.len() > 1 {

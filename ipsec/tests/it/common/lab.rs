@@ -52,6 +52,8 @@ pub struct Lab {
     /// Messages that wait for CRLs.
     pub crl_waits: Vec<CrlWait>,
     pub hold: bool,
+    /// The IKE SAs whose owner reports no silence, as after a handover.
+    pub unheard: Vec<Spi>,
     /// Everything that the gateway has sent.
     pub sent: Vec<Datagram>,
     pub log_load: LogLoad,
@@ -101,6 +103,7 @@ impl Lab {
             radius_queries: Vec::new(),
             crl_waits: Vec::new(),
             hold: false,
+            unheard: Vec::new(),
             sent: Vec::new(),
             log_load: LogLoad::default(),
             last_inbound: HashMap::new(),
@@ -209,7 +212,8 @@ impl Lab {
                 self.crl_waits.push(*wait);
                 Vec::new()
             }
-            Action::QuerySilence(query) => {
+            Action::QuerySilence(mut query) => {
+                query.others.retain(|it| !self.unheard.contains(it));
                 self.engine(|endpoint, ctx| {
                     let known =
                         query.others.iter().filter_map(|&it| Some((it, endpoint.silence_ms(it, ctx)?)));
