@@ -78,7 +78,7 @@ health_codes! {
     NodeFaulty, "node-faulty", Warning, "repair the reported disk or link, and stop no other node until then";
     LinkFaulty, "link-faulty", Warning, "repair the reported link, or below 2 Mbit/s use the profile wan; until then relayed packets may take a detour or be lost, and segments cannot move over it";
     PathDown, "path-down", Warning, "repair the network of that address: its cable, switch, route or firewall; the other paths carry the traffic meanwhile";
-    CheckFailed, "check-failed", Warning, "restore a missing route; for lost probes, check the switch port and its MTU; after a deliberate change, delete the file `checks` in data_dir and restart the node";
+    CheckFailed, "check-failed", Warning, "restore a missing route; for lost probes, check the switch port, its MTU and the filters on pings; after a deliberate change, delete the file `checks` in data_dir and restart the node";
     Unreachable, "unreachable", Warning, "check `advertise` in node.toml, and that routes and firewalls pass its port between the nodes over TCP and UDP";
     CatchingUp, "catching-up", Warning, "wait; if the node stays behind, check its disk and network";
     LogUnverified, "log-unverified", Warning, "wait for the node to catch up; if it does not, start the voters that are down (docs/operate/disasters.md)";

@@ -17,7 +17,7 @@ scenarios! {
     "checks::no_false_moves" => no_false_moves,
     /// on a private VLAN only the next hop counts, and its failure is remembered across a restart
     "checks::private_vlan_and_restart" => private_vlan_and_restart,
-    /// a node that joins with a dead port, and so has never passed a check, is evacuated until the port works
+    /// a node that joins with a dead port, and so has never passed a check, is evacuated until the port works; one that starts without a carrier gets no segment
     "checks::join_with_dead_port" => join_with_dead_port,
     /// a node with a dead port whose planned move stalls is fenced
     "checks::stalled_move" => stalled_move,
@@ -156,12 +156,9 @@ fn private_vlan_and_restart(env: &TestEnv) -> Result {
         cluster.node(edge).wait_raised("evacuated", "critical")?;
         cluster.wait_evacuated(edge)?;
         cluster.wait_no_moves()?;
-        let got = cluster
-            .node(edge)
-            .events()?
-            .into_iter()
-            .find(|it| it["kind"] == "handover" && it["to"] == *edge.to_string());
-        ensure!(!was_evacuated || got.is_none(), "a restart ended the evacuation: {got:?}");
+        if was_evacuated {
+            ensure_got_no_segment(&cluster, edge).context("a restart ended the evacuation")?;
+        }
     }
     Ok(())
 }
@@ -176,7 +173,22 @@ fn join_with_dead_port(env: &TestEnv) -> Result {
     cluster.wait_evacuated(edge)?;
     fault.repair(&cluster, edge)?;
     cluster.node(edge).wait_cleared("evacuated")?;
-    cluster.wait_balanced().map(drop)
+    cluster.wait_balanced()?;
+
+    cluster.stop(edge)?;
+    cluster.set_links(edge, &[Net::Outside], false)?;
+    cluster.restart(edge)?;
+    cluster.node(edge).wait_raised("cut-off", "critical")?;
+    std::thread::sleep(OBSERVATION);
+    ensure_got_no_segment(&cluster, edge)
+}
+
+/// Checks that the running process of `edge` has never been given a segment.
+fn ensure_got_no_segment(cluster: &Cluster, edge: Edge) -> Result {
+    let events = cluster.node(edge).events()?;
+    let got = events.iter().find(|it| it["kind"] == "handover" && it["to"] == *edge.to_string());
+    ensure!(got.is_none(), "{edge} has got a segment: {got:?}");
+    Ok(())
 }
 
 fn stalled_move(env: &TestEnv) -> Result {

@@ -165,7 +165,8 @@ pub fn start_checks(node: &Node, ctx: &NodeContext) {
     let round = Duration::from_millis(node.config.timing.probe_ms);
     node.spawn("echo", echo::run(ctx.cluster.clone(), ctx.monitor.clone(), round));
     election::starting::register_handler(&ctx.rpc, ctx.monitor.clone());
-    let Some((network, impaired)) = node.network.lock().unwrap_or_else(PoisonError::into_inner).take() else {
+    let network = node.network.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let Some((network, impaired)) = network.zip(node.impaired.get().cloned()) else {
         return;
     };
     let NodeContext { cluster, rpc, monitor, observe, .. } = ctx.clone();

@@ -43,9 +43,6 @@ use crate::segment::mailboxes::Mailboxes;
 use crate::segment::{NodeContext, dispatch};
 use crate::tasks;
 
-/// The network that a gateway checks, and whether its host is impaired.
-type CheckInputs = (Box<dyn checks::Network>, watch::Receiver<bool>);
-
 /// Time allowed for Raft to shut down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -70,7 +67,9 @@ pub struct Node {
     pub(super) filter: FilterHandle,
     pub(crate) member: MemberWatch,
     /// The network of a gateway's checks, until the member takes it.
-    pub(super) network: Mutex<Option<CheckInputs>>,
+    pub(super) network: Mutex<Option<Box<dyn checks::Network>>>,
+    /// Whether a gateway's host cannot carry traffic.
+    pub(super) impaired: std::sync::OnceLock<watch::Receiver<bool>>,
     /// Set while the checks keep this node out of service.
     pub(super) evacuated: watch::Sender<bool>,
     pub(super) forwarding: node_steering::forward::Keepalive,
@@ -129,6 +128,7 @@ impl Node {
             member,
             stop: watch::Sender::new(false),
             network: Mutex::default(),
+            impaired: Default::default(),
             evacuated: watch::Sender::new(false),
             forwarding: Default::default(),
             left_cluster: watch::Sender::new(false),
@@ -159,16 +159,16 @@ impl Node {
         );
     }
 
-    /// Returns whether `watch_network` would report a fault now. Call it before the checks start.
+    /// Returns whether `watch_network` would report a fault now.
     pub fn cannot_forward(&self) -> bool {
-        let network = self.network.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_unable = |(_, impaired): &CheckInputs| *impaired.borrow() || self.gateway.is_unusable();
-        *self.evacuated.borrow() || network.as_ref().is_some_and(is_unable)
+        let is_unable = |impaired: &watch::Receiver<bool>| *impaired.borrow() || self.gateway.is_unusable();
+        *self.evacuated.borrow() || self.impaired.get().is_some_and(is_unable)
     }
 
     /// Makes a gateway give up its segments while its host is `impaired`, or its checks of `network` fail.
     pub fn watch_network(&self, network: Box<dyn checks::Network>, impaired: watch::Receiver<bool>) {
-        *self.network.lock().unwrap_or_else(PoisonError::into_inner) = Some((network, impaired.clone()));
+        *self.network.lock().unwrap_or_else(PoisonError::into_inner) = Some(network);
+        let impaired = self.impaired.get_or_init(|| impaired).clone();
         let (evacuated, member) = (self.evacuated.subscribe(), self.member.clone());
         self.spawn("carrier", tasks::carrier::watch(impaired, evacuated, member, self.gateway.clone()));
     }

@@ -77,6 +77,9 @@ pub fn start(ctx: CheckContext, network: Box<dyn Network>) -> impl Future<Output
     ctx.rpc.register(method::CHECKS_OF, move |_, _: u64| {
         std::future::ready(if *impaired.borrow() { CheckReport::default() } else { own() })
     });
+    let has_run =
+        ctx.cluster.state().members().get(ctx.cluster.node()).is_some_and(|it| it.incarnation.0 != 0);
+    let has_just_joined = !has_run && memory == Memory::default();
     let (stored, changes) = watch::channel(memory.clone());
     let writer = store(changes, ctx.data_dir.clone());
     let (sides, addresses) = Default::default();
@@ -86,6 +89,7 @@ pub fn start(ctx: CheckContext, network: Box<dyn Network>) -> impl Future<Output
         interval,
         sides,
         memory,
+        has_just_joined,
         hold,
         links: ClusterLinks::new(interval),
         addresses,
@@ -126,6 +130,8 @@ struct Checks {
     interval: Duration,
     sides: [Side; 2],
     memory: Memory,
+    /// Whether this is the member's first process. One that has served without replies on a side keeps doing so.
+    has_just_joined: bool,
     hold: HoldDown,
     links: ClusterLinks,
     /// The other gateways' addresses on each side, and the process that reported them.
@@ -171,7 +177,8 @@ impl Checks {
         let problems: Vec<String> =
             own.iter().filter_map(|result| describe(result, &state, &*self.network)).collect();
         let must_compare = !problems.is_empty() || self.is_held();
-        let is_unproven = self.sides.iter().any(Side::needs_comparison);
+        let is_unproven =
+            (self.has_just_joined || self.is_held()) && self.sides.iter().any(Side::needs_comparison);
         let is_due = |node| {
             (is_unproven || !self.addresses.contains_key(node)) && self.round.is_multiple_of(ADDRESS_ROUNDS)
         };
@@ -180,10 +187,10 @@ impl Checks {
         let direct = direct.filter(|it| must_compare || is_due(&it.id)).map(|it| (*it, None));
         let asked: Vec<_> = direct.chain(distant.iter().map(|(node, via)| (*node, Some(*via)))).collect();
         let mut results = self.gather(&asked).await;
-        for (at, side) in (0..).zip(&mut self.sides) {
-            side.expect_replies(
-                results.0.values().flatten().filter(|it| it.side == at && it.outcome().has_passed()),
-            );
+        for (at, side) in (0..).zip(&mut self.sides).filter(|_| is_unproven) {
+            // Later members may share a wrong network, and must not outvote the node that was there first.
+            let of_earlier = results.0.range(..me).flat_map(|(_, all)| all);
+            side.expect_replies(of_earlier.filter(|it| it.side == at && it.outcome().has_passed()));
         }
         results.0.insert(me, own);
         let can_compare = self.ctx.cluster.is_started() && !self.ctx.monitor.is_isolated();
