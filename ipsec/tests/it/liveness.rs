@@ -251,6 +251,26 @@ fn tunnel_limit_spares_a_peer_whose_new_owner_has_not_seen_its_answer() {
 }
 
 #[test]
+fn tunnel_limit_does_not_take_a_lost_check_for_an_answered_one() {
+    let mut lab = Lab::new();
+    let connection = &mut lab.gateway.connections[0];
+    (connection.unique, connection.max_tunnels, connection.pools) = (Unique::Never, 2, Vec::new());
+    let mut quiet = [lab.connect(device(1))];
+    let mut dead = ipsec::record::IkeRecord::clone(&lab.only());
+    let quiet_spi = dead.spi;
+    // The lab delivers no notice to another segment.
+    (dead.spi.0, dead.established_at) = (dead.spi.0 | 1 << 56, dead.established_at.after(5_000));
+    dead.children[0].spi_in.0 |= 1 << 24;
+    lab.sleep(10_000);
+    lab.records.insert(dead.spi, dead.into());
+    let (_, login) = lab.complete_init(device(3));
+    lab.deliver_all(&login);
+    answer(&mut lab, &mut quiet, 3_000);
+    let established = crate::login_limits::established(&lab);
+    assert_eq!((established.len(), established.contains(&quiet_spi)), (2, true));
+}
+
+#[test]
 fn logins_in_a_row_do_not_all_wait_for_a_check() {
     let mut lab = Lab::new();
     let connection = &mut lab.gateway.connections[0];

@@ -25,7 +25,7 @@ use crate::limits::login::{COMPARED_MAX, FIRST_CHILD_MS, RECOUNTED_MS, RIVAL_CHE
 use crate::limits::short_check::PER_LOGIN;
 use crate::policy::Unique;
 use crate::record::{CloseReason, IkeRecord, Phase, Step};
-use crate::types::{Millis, Spi};
+use crate::types::{MessageId, Millis, Spi};
 
 /// Asks how long the peers of the IKE SAs `others` have been silent, on behalf of the new IKE SA `spi`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,8 +54,25 @@ pub(in crate::ike) enum Count {
 #[derive(Clone)]
 pub(in crate::ike) struct Checks {
     at: Millis,
-    /// The longest silent first.
-    spis: Vec<Spi>,
+    /// Each IKE SA with the request that serves as its check, the longest silent first.
+    requests: Vec<(Spi, MessageId)>,
+}
+
+impl Checks {
+    fn position(&self, record: &IkeRecord) -> Option<usize> {
+        self.requests.iter().position(|(spi, _)| *spi == record.spi)
+    }
+
+    /// Returns `None` if `record` was not checked. Its owner knows of an answer first, but only the record outlasts a handover.
+    fn is_unanswered(&self, record: &IkeRecord, silence_ms: Option<u64>, now: Millis) -> Option<bool> {
+        let (_, request) = self.requests[self.position(record)?];
+        Some(first_unanswered(record) == request && silence_ms.is_none_or(|ms| ms > now.since(self.at)))
+    }
+}
+
+/// Returns the message ID of our outstanding request, or else of the next one.
+fn first_unanswered(record: &IkeRecord) -> MessageId {
+    record.outstanding.as_ref().map_or(record.next_request, |it| it.message_id)
 }
 
 /// The order in which logins are closed. The one that decides closes none after itself.
@@ -168,24 +185,27 @@ impl Endpoint {
         };
         all.push(record.clone());
         let checks = sa.count.checks();
-        let checked_as = |spi: Spi| checks.as_ref()?.spis.iter().position(|it| *it == spi);
-        // An unanswered request is in the record, so it outlasts a handover, whereas the time of an answer does not.
-        let is_dead = |it: &IkeRecord| {
-            let is_silent = match checks.as_ref().filter(|_| checked_as(it.spi).is_some()) {
-                Some(checks) => known_ms(it.spi).is_none_or(|ms| ms > ctx.now.since(checks.at)),
-                None => silence_ms(it) >= dpd_ms,
-            };
-            it.outstanding.is_some() && is_silent
+        let doubt = |it: &IkeRecord| {
+            let is_silent =
+                match checks.as_ref().and_then(|all| all.is_unanswered(it, known_ms(it.spi), ctx.now)) {
+                    Some(is_unanswered) => is_unanswered,
+                    None => it.outstanding.is_some() && silence_ms(it) >= dpd_ms,
+                };
+            // Without an outstanding request, a handover has lost the check before it was sent.
+            (is_silent, is_silent && it.outstanding.is_some())
         };
         // The answers have ended the silences, so those that were checked keep their earlier order.
-        let by_silence = |it: &IkeRecord| (checked_as(it.spi).unwrap_or(usize::MAX), Reverse(silence_ms(it)));
-        all.sort_by_key(|it| (class(it), !is_dead(it), by_silence(it), it.established_at));
+        let position =
+            |it: &IkeRecord| checks.as_ref().and_then(|all| all.position(it)).unwrap_or(usize::MAX);
+        all.sort_by_key(|it| {
+            (class(it), Reverse(doubt(it)), position(it), Reverse(silence_ms(it)), it.established_at)
+        });
         let older = Vec::from_iter(all.iter().take_while(|it| class(it) == Class::Older).take(PER_LOGIN));
         // A greater excess is not tolerated for the time of a check, or logins in a row could hold any number of addresses.
         if checks.is_none() && excess == 1 && older.len() > 1 {
             older.iter().for_each(|it| self.starts.notify(it, NoticeKind::Check));
-            let spis = older.iter().map(|it| it.spi).collect();
-            sa.count = Count::Checking(Box::new(Checks { at: ctx.now, spis }));
+            let requests = older.iter().map(|it| (it.spi, first_unanswered(it))).collect();
+            sa.count = Count::Checking(Box::new(Checks { at: ctx.now, requests }));
             return None;
         }
         all.truncate(excess);
