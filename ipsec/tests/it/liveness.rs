@@ -257,17 +257,19 @@ fn tunnel_limit_does_not_take_a_lost_check_for_an_answered_one() {
     (connection.unique, connection.max_tunnels, connection.pools) = (Unique::Never, 2, Vec::new());
     let mut quiet = [lab.connect(device(1))];
     let mut dead = ipsec::record::IkeRecord::clone(&lab.only());
-    let quiet_spi = dead.spi;
     // The lab delivers no notice to another segment.
     (dead.spi.0, dead.established_at) = (dead.spi.0 | 1 << 56, dead.established_at.after(5_000));
     dead.children[0].spi_in.0 |= 1 << 24;
     lab.sleep(10_000);
-    lab.records.insert(dead.spi, dead.into());
+    let dead_spi = dead.spi;
+    lab.records.insert(dead_spi, dead.into());
     let (_, login) = lab.complete_init(device(3));
     lab.deliver_all(&login);
-    answer(&mut lab, &mut quiet, 3_000);
-    let established = crate::login_limits::established(&lab);
-    assert_eq!((established.len(), established.contains(&quiet_spi)), (2, true));
+    answer(&mut lab, &mut quiet, 1_000);
+    lab.hold = true;
+    lab.sleep(2_000);
+    let closing = ipsec::record::Step::Supersede { spi: dead_spi, silently: false };
+    assert_eq!(lab.held[0].change.steps[1..], [closing]);
 }
 
 #[test]

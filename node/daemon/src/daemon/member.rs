@@ -123,6 +123,7 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     half_open_sync::register_handler(&ctx.rpc, ctx.migration_store.clone());
     accounting::register_handler(&ctx.rpc, ctx.migration_store.clone());
     notices::register_handler(&ctx, mailboxes.clone());
+    node.spawn("notice-relay", notices::relay(&ctx));
     crate::segment::activity::register_handler(&ctx.rpc, mailboxes.clone());
     if node.config.has_own_addresses() {
         own_addresses::register_handler(&ctx, mailboxes.clone());
