@@ -22,11 +22,13 @@
 //! | `thread` | the event loop |
 //! | `unknown` | the socket that takes floods |
 //! | `bundle` | the format of relayed packets: splitting, sealing and reassembly |
+//! | `offer` | which workers may send bundles to a peer |
 //! | `relay` | sending and receiving the workers' relayed packets |
 //! | `resend` | acknowledgements for relayed IKE messages |
 
 pub(crate) mod bundle;
 mod frame;
+mod offer;
 mod padded;
 mod paths;
 mod peers;
@@ -168,9 +170,11 @@ impl MeshPort {
         let socket = receivers.remove(0);
         let with_sender =
             |receiver| Ok(BundleSockets { receiver, sender: UdpSocket::open_sender(advertise.ip())? });
-        let bundle_sockets = receivers.into_iter().map(with_sender).collect::<Result<_, OpenError>>()?;
-        let offers = Some(UdpSocket::open_sender(advertise.ip())?);
+        let bundle_sockets: Vec<_> =
+            receivers.into_iter().map(with_sender).collect::<Result<_, OpenError>>()?;
         let failed = |source| OpenError { operation: "use the socket".into(), source, help: "" };
+        let offers = bundle_sockets.iter().map(|sockets| sockets.sender.handle()?.sender());
+        let offers = offers.collect::<io::Result<_>>().map_err(failed)?;
         let (local, sender) = (socket.local().map_err(failed)?, socket.handle().map_err(failed)?);
         self.endpoints.push(Endpoint::new(local, Box::new(socket), offers, unknown));
         self.senders.push(Arc::new(sender));
@@ -185,7 +189,7 @@ impl MeshPort {
         sender: Arc<dyn MeshSender>,
         spawn: Spawner,
     ) -> MeshPort {
-        let endpoints = vec![Endpoint::new(local, socket, None, None)];
+        let endpoints = vec![Endpoint::new(local, socket, Vec::new(), None)];
         MeshPort { endpoints, senders: vec![sender], bundle_sockets: Vec::new(), spawn }
     }
 

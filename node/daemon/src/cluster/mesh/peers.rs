@@ -2,16 +2,16 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use arc_swap::ArcSwapOption;
 use crypto::Secret;
-use ipsec::types::Millis;
 use raft::state::NodeId;
 use raft::state::addresses::PATHS_MAX;
 use raft::transport::PathState;
 
 use super::frame::Outgoing;
+use super::offer::{Acceptances, Workers};
 
 /// A key for one direction between two nodes, derived from their TLS connection.
 #[derive(Clone, Debug)]
@@ -53,8 +53,20 @@ pub struct PeerPath {
     /// The index of the local address to send from.
     pub source: usize,
     pub session: Arc<Outgoing>,
-    /// The size of a bundle's datagrams, or `None` if the node does not receive bundles.
-    pub bundle_len: Option<usize>,
+    bundle_len: usize,
+    bundling: Workers,
+}
+
+impl PeerPath {
+    /// Returns the size of a bundle's datagrams, or `None` if the bundles of this worker may not reach the node.
+    pub fn bundle_len(&self, worker: u8) -> Option<usize> {
+        Some(self.bundle_len).filter(|len| *len > 0 && self.bundling >> worker & 1 == 1)
+    }
+
+    /// Returns the path to another address of the same node.
+    pub(super) fn redirected(self, address: SocketAddr, source: usize) -> PeerPath {
+        PeerPath { address, source, ..self }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -65,10 +77,8 @@ pub(super) struct Peer {
     /// The index of the address for everything but heartbeats.
     current: AtomicUsize,
     session: ArcSwapOption<Outgoing>,
-    /// As in `PeerPath`, with 0 for `None`.
     bundle_len: AtomicUsize,
-    /// The time at which `bundle_len` expires.
-    bundles_until: AtomicU64,
+    pub accepted: Acceptances,
 }
 
 impl Peer {
@@ -90,7 +100,7 @@ impl Peer {
     pub fn switch_to(&self, index: usize) -> bool {
         let switched = self.current.swap(index, Relaxed) != index;
         if switched {
-            self.bundle_len.store(0, Relaxed);
+            self.accepted.clear();
         }
         switched
     }
@@ -101,21 +111,15 @@ impl Peer {
         let known = self.session.load().as_ref().map(|session| session.id);
         if let Some(session) = session.filter(|session| Some(session.id) != known) {
             // The peer may have restarted as an older release.
-            self.bundle_len.store(0, Relaxed);
+            self.accepted.clear();
             self.session.store(Some(Arc::new(Outgoing::new(session.id, &session.secret))));
         }
     }
 
-    /// Allows bundles with datagrams of `len` octets.
-    pub fn allow_bundles(&self, len: usize, until: Millis) {
+    /// Allows these workers to send bundles, and sets the size of the datagrams to `len` octets.
+    pub fn allow_bundles(&self, workers: Workers, len: usize) {
         self.bundle_len.store(len, Relaxed);
-        self.bundles_until.store(until.0, Relaxed);
-    }
-
-    pub fn expire_bundles(&self, now: Millis) {
-        if now.0 >= self.bundles_until.load(Relaxed) {
-            self.bundle_len.store(0, Relaxed);
-        }
+        self.accepted.add(workers);
     }
 
     /// Returns the current path, once there is a session.
@@ -126,7 +130,7 @@ impl Peer {
     pub fn path_at(&self, index: usize) -> Option<PeerPath> {
         let (address, source) = (*self.addresses.get(index)?, self.sources.get(index)?.load(Relaxed));
         let session = self.session.load_full()?;
-        let bundle_len = Some(self.bundle_len.load(Relaxed)).filter(|len| *len > 0);
-        Some(PeerPath { address, source, session, bundle_len })
+        let (bundle_len, bundling) = (self.bundle_len.load(Relaxed), self.accepted.workers());
+        Some(PeerPath { address, source, session, bundle_len, bundling })
     }
 }

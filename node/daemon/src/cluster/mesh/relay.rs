@@ -4,7 +4,7 @@
 //! another worker's bundles. They are addressed to the `advertise` port, where the kernel steers them past the mesh
 //! thread to a worker's socket.
 //!
-//! Bundles are sent only to a peer that has recently accepted an offer (`thread`). Any other peer gets one sealed
+//! Bundles are sent only to a peer that has recently accepted the worker's `offer`. Any other peer gets one sealed
 //! datagram per frame through the mesh's socket, and its mesh thread queues the frames for its workers.
 
 use std::fmt;
@@ -140,7 +140,7 @@ impl RelayLink for Link {
 
     fn flush(&mut self) {
         for queue in &self.queues {
-            let sealed = match (queue.path.bundle_len, self.sockets.get_mut(queue.path.source)) {
+            let sealed = match (queue.path.bundle_len(self.worker), self.sockets.get_mut(queue.path.source)) {
                 (Some(len), Some(sockets)) => queue.send_bundle(len, &mut self.batch, &mut sockets.sender),
                 _ => queue.send_singly(&mut self.batch, &mut *self.mesh_sockets[queue.path.source]),
             };

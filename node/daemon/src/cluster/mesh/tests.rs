@@ -97,6 +97,11 @@ impl HeartbeatHandler for Echo {
         self.0.lock().unwrap().push((from, answer.to_vec()));
     }
 
+    /// Only `A` names the worker in its offers.
+    fn takes_padded_probes(&self, to: NodeId) -> bool {
+        to == B
+    }
+
     fn on_frame(&mut self, _: NodeId, _: Millis) {}
 
     fn on_timer(&mut self, _: Millis) -> Option<Millis> {
@@ -220,7 +225,7 @@ fn received_frames(link: &mut dyn RelayLink, frames: &mut Frames) -> Vec<Box<[u8
 fn bundles_reach_the_matching_worker_without_the_mesh_thread() {
     let (_wires, [(a, _), (b, _)]) = two_meshes();
     let (mut from, mut to) = (a.links(2).unwrap(), b.links(2).unwrap());
-    until(|| a.path(B).is_some_and(|path| path.bundle_len == Some(9_000 - 28)));
+    until(|| a.path(B).is_some_and(|path| [0, 1].map(|it| path.bundle_len(it)) == [Some(9_000 - 28); 2]));
     for (worker, (from, to)) in from.iter_mut().zip(&mut to).enumerate() {
         let packets: Vec<_> = (0..40).map(|number| vec![worker as u8 + number; 1_400]).collect();
         packets.iter().for_each(|packet| assert!(from.queue(B, &INNER, packet)));
@@ -244,7 +249,7 @@ fn lost_ike_message_is_resent_and_arrives_without_envelope() {
     a.set_resends_ike(true);
     let rounds = acks.0.lock().unwrap().len();
     until(|| {
-        acks.0.lock().unwrap().len() > rounds + 10 && a.path(B).is_some_and(|it| it.bundle_len.is_some())
+        acks.0.lock().unwrap().len() > rounds + 10 && a.path(B).is_some_and(|it| it.bundle_len(0).is_some())
     });
     let (header, mut frames) = (outer(PortKind::Ike), Frames::default());
 
@@ -258,18 +263,41 @@ fn lost_ike_message_is_resent_and_arrives_without_envelope() {
 }
 
 #[test]
-fn peer_without_bundles_gets_single_frames() {
-    let (_wires, [(a, acks), (b, _)]) = two_meshes_with(1, |me, port| {
-        port.endpoints[0].offers.take_if(|_| me == B);
+fn offer_of_an_older_release_covers_all_workers() {
+    let (_wires, [_a, (b, _)]) = two_meshes();
+    until(|| b.path(A).is_some_and(|path| path.bundle_len(1).is_some()));
+}
+
+#[test]
+fn worker_whose_flow_fails_sends_single_frames() {
+    let (_wires, meshes) = two_meshes_with(2, |me, port| {
+        if me == A {
+            // This socket reaches no IPv4 address.
+            port.endpoints[0].offers[1] = UdpSocket::open_sender("::1".parse().unwrap()).unwrap();
+        }
         port.local()
     });
+    until(|| meshes[0].0.path(B).is_some_and(|path| path.bundle_len(0).is_some()));
+    expect_single_frames(meshes, 1);
+}
+
+#[test]
+fn peer_without_bundles_gets_single_frames() {
+    let (_wires, meshes) = two_meshes_with(1, |me, port| {
+        port.endpoints[0].offers.retain(|_| me == A);
+        port.local()
+    });
+    expect_single_frames(meshes, 0);
+}
+
+fn expect_single_frames([(a, acks), (b, _)]: [(Mesh, Echo); 2], worker: usize) {
     let (sink, received) = std::sync::mpsc::channel();
     b.set_sink(Kind::Packet, move |frames: &[Frame], arena: &mut [u8]| {
         frames.iter().for_each(|frame| sink.send(Box::from(&arena[frame.text.clone()])).unwrap());
     });
     // Enough rounds for an offer.
     until(|| acks.0.lock().unwrap().len() > 60);
-    let mut link = a.links(1).unwrap().remove(0);
+    let mut link = a.links(worker + 1).unwrap().remove(worker);
     assert!(link.queue(B, &INNER, b"one") && link.queue(B, &INNER, b"two"));
     link.flush();
     for packet in [b"one", b"two"] {
@@ -323,7 +351,7 @@ fn bundles_use_the_second_path_if_the_first_is_silent() {
     });
     until(|| links.paths.lock().unwrap().get(&A) == Some(&vec![PathState::Down, PathState::Up]));
     let second = links.addresses.lock().unwrap()[&B][1];
-    until(|| a.path(B).is_some_and(|path| path.address == second && path.bundle_len.is_some()));
+    until(|| a.path(B).is_some_and(|path| path.address == second && path.bundle_len(0).is_some()));
     let (mut from, mut to) = (a.links(1).unwrap().remove(0), b.links(1).unwrap().remove(0));
     assert!(from.queue(B, &INNER, b"relayed"));
     from.flush();

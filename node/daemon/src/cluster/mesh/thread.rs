@@ -3,10 +3,7 @@
 //! Receiving comes first so that, after a local pause, queued frames are processed before any peer is declared silent.
 //! It ends when a probe round is overdue, so that no flood delays the probes.
 //!
-//! The thread also negotiates bundles (`relay`). It sends each peer an offer from a port other than `advertise`, as the
-//! workers will, so that the acceptance proves both the peer's support and the firewalls on the path.
-//!
-//! Bundles fill the route's MTU only while the peer returns probes of that size (`padded`).
+//! The thread also negotiates bundles (`offer`). They fill the route's MTU only while the peer returns probes of that size (`padded`).
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -18,11 +15,12 @@ use std::sync::{Arc, PoisonError};
 
 use ipsec::types::Millis;
 use node_io::clock::{Clock, SystemClock};
-use node_io::{Outside, Poller, RecvBatch, Route, SendBatch, UdpSocket, socket};
+use node_io::{Drop, Outside, Poller, RecvBatch, Route, SendBatch, UdpSocket, socket};
 use raft::state::NodeId;
 use raft::transport::PathState;
 
 use super::frame::{HEADROOM, Incoming, Kind, OVERHEAD, TAILROOM, session_of};
+use super::offer::{self, ACCEPT, OFFER};
 use super::padded::{self, Due, Padded, Schedule};
 use super::paths::{PathSelector, source_for};
 use super::peers::{KeySource, Peer, PeerPath};
@@ -45,16 +43,6 @@ const NICENESS: i32 = -10;
 /// The poller token of all sockets.
 const SOCKET: u32 = 0;
 
-/// The offer of bundles and its acceptance. They are sent as `Kind::Answer`, because older releases ignore an answer of
-/// unknown length but count an unknown kind as an error.
-const OFFER: &[u8] = b"B?";
-const ACCEPT: &[u8] = b"B!";
-
-const OFFER_INTERVAL_MS: u64 = 250;
-
-/// The time for which an acceptance is valid.
-const ACCEPTED_MS: u64 = 2_000;
-
 /// The limits on the MTU that bundles use. Larger datagrams gain nothing, because they are sent in batches.
 const MTU_MIN: usize = 576;
 const MTU_MAX: usize = 9_000;
@@ -72,7 +60,7 @@ pub trait HeartbeatHandler: Send {
 
     fn on_response(&mut self, from: NodeId, answer: &[u8], now: Millis);
 
-    /// Returns whether `to` understands padded probes.
+    /// Returns whether `to` understands padded probes, and an offer of bundles that names a worker.
     fn takes_padded_probes(&self, _to: NodeId) -> bool {
         false
     }
@@ -146,8 +134,8 @@ pub struct MeshLoop {
 pub(super) struct Endpoint {
     pub local: SocketAddr,
     socket: Box<dyn Outside>,
-    /// The socket that sends offers, or `None` if this node has no sockets for bundles.
-    pub offers: Option<UdpSocket>,
+    /// The socket from which each worker sends bundles; none on a substitute network.
+    pub offers: Vec<UdpSocket>,
     /// `None` on a substitute network.
     unknown: Option<UnknownSessions>,
     sending: SendBatch,
@@ -332,15 +320,31 @@ impl MeshLoop {
         // After the probes, because it may log.
         peers.iter().for_each(|(&node, peer)| self.select_path(node, peer));
         if self.takes_bundles() && now >= self.next_offer {
-            self.next_offer = now.after(OFFER_INTERVAL_MS);
+            self.next_offer = now.after(offer::INTERVAL_MS);
             for (&node, peer) in peers.iter().filter(|(_, peer)| peer.path().is_some()) {
                 // Routes change when a device goes down or comes back.
                 self.choose_sources(peer);
-                peer.expire_bundles(now);
-                self.seal(node, peer.path(), Kind::Answer, OFFER);
+                self.offer_bundles(node, peer);
             }
-            for Endpoint { offers, sending, .. } in &mut self.endpoints {
-                offers.iter_mut().for_each(|socket| _ = socket.send(sending));
+        }
+    }
+
+    fn offer_bundles(&mut self, node: NodeId, peer: &Peer) {
+        let Some(path) = peer.path() else { return };
+        let bundling = peer.accepted.workers();
+        peer.accepted.age();
+        // An older release knows only one offer for all workers.
+        let is_numbered = self.heartbeat.takes_padded_probes(node);
+        let count = if is_numbered { self.endpoints[path.source].offers.len() } else { 1 };
+        for worker in 0..count {
+            let text = Vec::from_iter(OFFER.iter().copied().chain(is_numbered.then_some(worker as u8)));
+            self.seal(node, Some(path.clone()), Kind::Answer, &text);
+            let Endpoint { offers, sending, .. } = &mut self.endpoints[path.source];
+            let overflows = offers[worker].drops().get(Drop::SendQueue);
+            offers[worker].send(sending);
+            // Bundles that fill the socket's buffer are no sign of a failed flow.
+            if offers[worker].drops().get(Drop::SendQueue) > overflows {
+                peer.accepted.add(bundling & offer::workers_of(OFFER, &text).unwrap_or(0));
             }
         }
     }
@@ -415,7 +419,7 @@ impl MeshLoop {
     }
 
     fn takes_bundles(&self) -> bool {
-        self.endpoints.iter().all(|endpoint| endpoint.offers.is_some())
+        self.endpoints.iter().all(|endpoint| !endpoint.offers.is_empty())
     }
 
     /// Opens the frames received at the local address `source`, responds to probes and dispatches the other frames.
@@ -448,10 +452,11 @@ impl MeshLoop {
                     Some(answer) => answers.push((from, datagram.peer, answer)),
                     None => self.shared.count(MeshDrop::Malformed, 1),
                 },
-                Kind::Answer if arena[text.clone()] == *OFFER => {
-                    answers.extend(takes_bundles.then(|| (from, datagram.peer, ACCEPT.to_vec())))
+                Kind::Answer if offer::workers_of(OFFER, &arena[text.clone()]).is_some() => {
+                    let acceptance = [ACCEPT, &arena[text][OFFER.len()..]].concat();
+                    answers.extend(takes_bundles.then_some((from, datagram.peer, acceptance)))
                 }
-                Kind::Answer if arena[text.clone()] == *ACCEPT => {
+                Kind::Answer if let Some(workers) = offer::workers_of(ACCEPT, &arena[text.clone()]) => {
                     if let Some(peer) = peers.get(&from).filter(|_| takes_bundles)
                         && let Some(path) = peer.path()
                         && let Ok(len) = bundle_len(self.endpoints[path.source].local, path.address)
@@ -460,7 +465,7 @@ impl MeshLoop {
                         let fits = !self.heartbeat.wants_large_probes(from)
                             || self.selectors.get(&from).is_some_and(PathSelector::carries_full_size);
                         let len = if fits { len } else { len.min(padded::LARGE_LEN) };
-                        peer.allow_bundles(len, now.after(ACCEPTED_MS));
+                        peer.allow_bundles(workers, len);
                     }
                 }
                 Kind::Answer if let Some(padded) = Padded::decode(&arena[text.clone()]) => match padded {
@@ -510,8 +515,7 @@ impl MeshLoop {
             let Some(peer) = peers.get(&to) else { continue };
             // Answer on the path of the request. Its source is not authenticated, so it must be a known address.
             let is_known = peer.addresses.contains(&address);
-            let path =
-                peer.path().map(|path| if is_known { PeerPath { address, source, ..path } } else { path });
+            let path = peer.path().map(|path| if is_known { path.redirected(address, source) } else { path });
             self.seal(to, path, Kind::Answer, &answer);
         }
         self.flush();
@@ -561,7 +565,7 @@ impl Endpoint {
     pub fn new(
         local: SocketAddr,
         socket: Box<dyn Outside>,
-        offers: Option<UdpSocket>,
+        offers: Vec<UdpSocket>,
         unknown: Option<UnknownSessions>,
     ) -> Endpoint {
         Endpoint { local, socket, offers, unknown, sending: SendBatch::new() }
