@@ -484,6 +484,10 @@ const fn total_timeout_ms(tries: u32) -> u64 {
 /// missed our response still needs that SA. strongSwan repeats its request for 90 s.
 pub const LEFTOVER_MS: u64 = 100_000;
 
+/// How long the Delete of a superseded IKE SA with several Child SAs waits. A peer that reauthenticates is still creating
+/// them on its new IKE SA, and strongSwan 5.9.8 can leave one of those without traffic if the Delete arrives meanwhile.
+pub const SUPERSEDED_DELETE_MS: u64 = 3_000;
+
 /// How long an IKE SA stays after it has begun to close, whatever the peer does.
 pub const CLOSING_MS: u64 = 80_000;
 

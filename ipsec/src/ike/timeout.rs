@@ -148,7 +148,7 @@ impl Endpoint {
 
         let close = match record.phase {
             Phase::Connecting => None,
-            Phase::Closing { why } => Some(why),
+            Phase::Closing { why } => (sa.timers.delete_at <= now).then_some(why),
             Phase::Replaced { .. } => passed(sa.timers.ike.leftover).then_some(CloseReason::Rekeyed),
             Phase::Established => {
                 sa.timers.idle.sample(record, ctx);

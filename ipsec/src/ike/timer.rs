@@ -53,6 +53,8 @@ pub(super) struct Timers {
     /// Pending commands, in order.
     pub commands: Vec<SaCommand>,
     pub close: Option<CloseReason>,
+    /// The earliest time for the Delete of a closing IKE SA.
+    pub delete_at: Millis,
     /// The time at which a replaced or closing IKE SA is removed.
     pub removal: Option<Millis>,
     /// The IKE SA has lost a rekey collision, and its record does not show that yet.
@@ -185,6 +187,7 @@ impl Timers {
             children: BTreeMap::new(),
             commands: Vec::new(),
             close: None,
+            delete_at: Millis(0),
             removal: None,
             has_lost: false,
             short_check: None,
@@ -219,6 +222,10 @@ impl Timers {
             self.ike = Lifetime { leftover, ..Lifetime::default() };
             let removal = ctx.now.after(delete_ms + limits::CLOSING_MS);
             self.removal = Some(self.removal.map_or(removal, |earlier| earlier.min(removal)));
+        }
+        // The record has lost its Child SAs in the same step.
+        if record.phase == (Phase::Closing { why: CloseReason::Superseded }) && self.children.len() > 1 {
+            self.delete_at = ctx.now.after(limits::SUPERSEDED_DELETE_MS);
         }
         self.idle.configure(record, ctx);
         self.idle.sample(record, ctx);
@@ -402,6 +409,9 @@ impl Timers {
     fn next_request(&self, phase: Phase, connection: Option<&Connection>, load: LogLoad) -> Millis {
         if let Some(retransmit) = &self.retransmit {
             return retransmit.at;
+        }
+        if matches!(phase, Phase::Closing { .. }) {
+            return self.delete_at;
         }
         // No other timer starts a request on a replaced IKE SA, so a deadline that has passed would stay due.
         if let Some(leftover) = self.ike.leftover.filter(|_| matches!(phase, Phase::Replaced { .. })) {

@@ -126,7 +126,7 @@ fn initiator_reauthenticates_before_the_shorter_lifetime_ends() {
             sites.assert_one();
             assert_eq!(authentications(&sites), 2, "{lifetimes:?} {unique:?}");
             assert_eq!(names(&sites), ["lab", "office", "voice"]);
-            assert!(unique == Unique::Replace || sites.lyon.downs() == [CloseReason::Reauthenticated]);
+            assert_eq!(sites.lyon.downs(), [CloseReason::Reauthenticated], "the responder sends no Delete");
         }
     }
 }
