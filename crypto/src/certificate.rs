@@ -65,6 +65,8 @@ pub struct Certificate {
     pub names: Vec<AlternativeName>,
     /// SubjectKeyIdentifier.
     pub key_id: Option<Vec<u8>>,
+    /// The key identifier in AuthorityKeyIdentifier.
+    pub issuer_key_id: Option<Vec<u8>>,
     /// `None` if the key type is not supported for authentication, which is allowed for a CA.
     pub key: Option<VerifyingKey>,
     /// DER of `SubjectPublicKeyInfo`.
@@ -118,7 +120,7 @@ impl Certificate {
         if !rest.is_empty() {
             return Err(Malformed);
         }
-        let (mut names, mut key_id) = (Vec::new(), None);
+        let (mut names, mut key_id, mut issuer_key_id) = (Vec::new(), None, None);
         let (mut can_sign_crls, mut crl_urls) = (true, None);
         let mut can_sign = true;
         let (mut ocsp_urls, mut can_sign_ocsp) = (Vec::new(), false);
@@ -129,6 +131,9 @@ impl Certificate {
                     names.extend(alternative.general_names.iter().filter_map(alternative_name));
                 }
                 ParsedExtension::SubjectKeyIdentifier(id) => key_id = Some(id.0.to_vec()),
+                ParsedExtension::AuthorityKeyIdentifier(authority) => {
+                    issuer_key_id = authority.key_identifier.as_ref().map(|id| id.0.to_vec());
+                }
                 ParsedExtension::KeyUsage(usage) => {
                     can_sign = usage.digital_signature() || usage.non_repudiation();
                     can_sign_crls = usage.crl_sign();
@@ -164,6 +169,7 @@ impl Certificate {
             serial: der::serial(certificate.raw_serial()),
             names,
             key_id,
+            issuer_key_id,
             key: VerifyingKey::from_spki(spki),
             spki: spki.to_vec(),
             is_ca: certificate.is_ca(),

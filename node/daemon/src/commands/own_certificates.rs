@@ -35,13 +35,22 @@ pub(super) fn newly_unacceptable(old: &Gateway, new: &Gateway) -> BTreeSet<Strin
                 connection.local_id
             ));
         }
-        let is_reached = |ca: &[u8]| own.chain.iter().any(|it| same_name(&it.issuer, ca));
-        if let Some(lost) = before.and_then(|it| last_issuer(it)).filter(|ca| !is_reached(ca)) {
-            let [lost, now] =
-                [Some(lost), last_issuer(own)].map(|it| it.and_then(name_text).unwrap_or_default());
+        let Some(top) = before.and_then(|it| top_of_chain(it)) else { continue };
+        let lost = name_text(&top.issuer).unwrap_or_default();
+        let namesakes = Vec::from_iter(own.chain.iter().filter(|it| same_name(&it.issuer, &top.issuer)));
+        let has_other_key = |it: &&Certificate| {
+            it.issuer_key_id.as_ref().zip(top.issuer_key_id.as_ref()).is_some_and(|(a, b)| a != b)
+        };
+        if namesakes.is_empty() {
+            let now = top_of_chain(own).and_then(|it| name_text(&it.issuer)).unwrap_or_default();
             notices.insert(format!(
                 "peers that trust only {lost:?} can no longer log in: the chain of {} now ends at {now:?}; \
                  if its file lacks an intermediate CA, add that",
+                connection.local_id
+            ));
+        } else if namesakes.iter().all(has_other_key) {
+            notices.insert(format!(
+                "the certificate of {} comes from another key of {lost:?}; peers need that CA's new certificate to log in",
                 connection.local_id
             ));
         }
@@ -49,10 +58,10 @@ pub(super) fn newly_unacceptable(old: &Gateway, new: &Gateway) -> BTreeSet<Strin
     notices
 }
 
-/// Returns the name of the CA at which the chain ends, and which peers must therefore have.
-fn last_issuer(own: &Credential) -> Option<&[u8]> {
+/// Returns the certificate whose issuer is not in the chain. Peers must have that CA.
+fn top_of_chain(own: &Credential) -> Option<&Certificate> {
     let has_issuer = |it: &Certificate| own.chain[1..].iter().any(|ca| it.names_issuer(ca));
-    own.chain.iter().find(|it| !has_issuer(it)).map(|it| it.issuer.as_slice())
+    own.chain.iter().find(|it| !has_issuer(it))
 }
 
 #[cfg(test)]
@@ -97,6 +106,7 @@ mod tests {
             (gateway(&issue(&root, ServerAuth), ""), None),
             (gateway(&issue(&issuing, ServerAuth), ""), Some("now ends at \"O=Example, CN=issuing")),
             (gateway(&issue(&Ca::root("other"), ServerAuth), ""), Some("now ends at \"O=Example, CN=other")),
+            (gateway(&issue(&Ca::root("corp"), ServerAuth), ""), Some("another key of")),
             (gateway(&issue(&root, ClientAuth), ""), Some("not for server authentication")),
         ] {
             let notices = Vec::from_iter(newly_unacceptable(&old, &new));
