@@ -22,6 +22,8 @@ x-edge: &edge
     net.ipv4.conf.all.arp_announce: 2
     net.ipv4.conf.all.rp_filter: 0
     net.ipv4.conf.default.rp_filter: 0
+    net.ipv4.conf.all.send_redirects: 0
+    net.ipv4.conf.default.send_redirects: 0
   restart: on-failure
   # A node drains before it stops.
   stop_grace_period: 30s
