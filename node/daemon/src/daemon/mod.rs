@@ -400,6 +400,7 @@ impl Daemon {
             member: self.member.clone(),
             starts_as_member,
             worker: self.worker.clone(),
+            tun: self.config.interfaces.as_ref().map(|it| it.tun.clone()),
             links: self.links.clone(),
             monitor: self.peer_monitor.clone(),
             rpc: self.rpc.clone(),

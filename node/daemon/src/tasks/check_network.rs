@@ -107,11 +107,20 @@ impl Network for HostNetwork {
 }
 
 fn traffic_of(device: &str) -> Option<[Counters; 2]> {
+    let row = statistics_of(device)?;
+    Some([0, 8].map(|at| Counters { bytes: row[at], packets: row[at + 1] }))
+}
+
+/// Returns the packets that the kernel has dropped instead of sending them through a device.
+pub fn transmit_drops_of(device: &str) -> Option<u64> {
+    Some(statistics_of(device)?[11])
+}
+
+/// Returns a device's eight counters for receiving, followed by the eight for sending (proc_pid_net(5)).
+fn statistics_of(device: &str) -> Option<[u64; 16]> {
     let text = std::fs::read_to_string("/proc/self/net/dev").ok()?;
     let row = text.lines().find_map(|line| line.trim_start().strip_prefix(device)?.strip_prefix(':'))?;
-    let column = |at| row.split_whitespace().nth(at)?.parse().ok();
-    let counters = |at| Some(Counters { bytes: column(at)?, packets: column(at + 1)? });
-    Some([counters(0)?, counters(8)?])
+    Vec::from_iter(row.split_whitespace().map_while(|column| column.parse().ok())).first_chunk().copied()
 }
 
 #[derive(Debug)]

@@ -82,6 +82,12 @@ fn check_excluded(cluster: &Cluster, removed: Edge, member: Edge, removal: u64) 
         "the removed node reports {status}"
     );
     node.health_text("removed")?;
+    eventually(TIMEOUT, || {
+        let blamed =
+            ["no-quorum", "no-leader", "node-down"].into_iter().find(|it| node.health_text(it).is_ok());
+        ensure!(blamed.is_none(), "the removed node raises {blamed:?} for a cluster that works");
+        Ok(())
+    })?;
     let (_, applied, _) = cluster.digest(removed)?;
     ensure!(applied < removal, "the node has applied entry {applied}, but was removed by entry {removal}");
     Ok(())

@@ -42,6 +42,7 @@ use crate::failover::monitor::PeerMonitor;
 use crate::overview::Overview;
 use crate::radius::RadiusClient;
 use crate::segment::mailboxes::Mailboxes;
+use crate::tasks::check_network::transmit_drops_of;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -62,6 +63,8 @@ pub struct HealthContext {
     /// Whether the data directory had a cluster at the start. `member` is set a moment later then.
     pub starts_as_member: bool,
     pub worker: DatapathHandle,
+    /// The name of the TUN device; `None` on a witness.
+    pub tun: Option<String>,
     pub links: TlsLinks,
     pub monitor: PeerMonitor,
     pub rpc: Rpc,
@@ -95,6 +98,7 @@ async fn watch(context: &HealthContext) {
     let mut workers: Vec<CounterSnapshot> = Vec::new();
     let mut checker = HealthChecker::default();
     let mut refused = [0; LinkRefusal::ALL.len()];
+    let mut tun_drops = 0;
     loop {
         ticker.tick().await;
         let metrics = context.observe.metrics();
@@ -110,6 +114,11 @@ async fn watch(context: &HealthContext) {
             .counters()
             .map(|counters| counters.waiting.load(std::sync::atomic::Ordering::Relaxed));
         metrics.queue_length(Queue::Block, waiting.sum::<u64>() as usize);
+        if let Some(drops) = context.tun.as_deref().and_then(transmit_drops_of) {
+            // A device that was created again counts from zero.
+            metrics.queue_dropped(Queue::Tun, drops.checked_sub(tun_drops).unwrap_or(drops));
+            tun_drops = drops;
+        }
         for (reason, reported) in LinkRefusal::ALL.into_iter().zip(&mut refused) {
             let count = context.links.counters().refused(reason);
             metrics.link_refused(reason.label(), count - *reported);
@@ -166,14 +175,15 @@ impl HealthChecker {
             return;
         }
         self.is_change_planned = joining || is_change_planned(&overview);
-        self.check_peers(context, &overview, digest, joining);
+        let is_outside = joining || is_removed(cluster, &context.links.peers().borrow());
+        self.check_peers(context, &overview, digest, is_outside);
         check_settings(context, &overview).await;
         let raft = cluster.status();
         self.update_metrics(context.observe.metrics(), cluster, &raft);
         node_health(context, cluster, &raft);
         context.observe.check(
             HealthCode::NoLeader,
-            raft.leader.is_none() && !joining,
+            raft.leader.is_none() && !is_outside,
             || "no leader is known",
         );
         let unreadable = cluster.unreadable_snapshots();
@@ -205,10 +215,10 @@ impl HealthChecker {
         is_due
     }
 
-    fn check_peers(&mut self, context: &HealthContext, overview: &Overview, digest: bool, joining: bool) {
+    fn check_peers(&mut self, context: &HealthContext, overview: &Overview, digest: bool, is_outside: bool) {
         let observe = &context.observe;
         observe.metrics().quorum_spare_nodes.set(i64::from(overview.quorum().spare));
-        cluster_health(observe, overview, joining);
+        cluster_health(observe, overview, is_outside);
         self.lease.check(observe, overview, &context.monitor, context.worker.holds_lease());
         if digest {
             self.differing.retain(|node| overview.name(*node).is_some());
@@ -283,9 +293,10 @@ fn is_change_planned(overview: &Overview) -> bool {
     !overview.started || (members().any(is_changing) && members().all(|it| is_changing(it) || !is_down(it)))
 }
 
-/// Checks the health conditions that involve several nodes.
-fn cluster_health(observe: &Observe, overview: &Overview, joining: bool) {
-    replication::check_health(observe, overview, joining);
+/// Checks the health conditions that involve several nodes. A node that `is_outside`, because it is joining or has been
+/// removed, gets no responses from members that work.
+fn cluster_health(observe: &Observe, overview: &Overview, is_outside: bool) {
+    replication::check_health(observe, overview, is_outside);
     paths::check_health(observe, overview);
     // `node-faulty` or `link-faulty` reports a node that still runs.
     let own = overview.stats.get(&overview.raft.node);
@@ -298,7 +309,9 @@ fn cluster_health(observe: &Observe, overview: &Overview, joining: bool) {
         .filter(|member| !overview.is_up(member.id) && !is_running(member.id.0))
         .map(|member| member.name.as_str())
         .collect();
-    observe.check(HealthCode::NodeDown, !down.is_empty(), || format!("no response from {}", down.join(", ")));
+    observe.check(HealthCode::NodeDown, !is_outside && !down.is_empty(), || {
+        format!("no response from {}", down.join(", "))
+    });
     let state = &overview.state;
     let cut_off: Vec<&str> = state
         .members()
@@ -313,14 +326,12 @@ fn cluster_health(observe: &Observe, overview: &Overview, joining: bool) {
     // Witnesses cannot take over, so the log still names the failed owners.
     let only_witnesses =
         !down.is_empty() && !state.members().gateways().any(|member| overview.is_up(member.id));
-    observe.check(
-        HealthCode::SegmentsUnowned,
-        !joining && (unserved > 0 || only_witnesses),
-        || match unserved {
+    observe.check(HealthCode::SegmentsUnowned, !is_outside && (unserved > 0 || only_witnesses), || {
+        match unserved {
             0 => "no gateway responds, and a witness serves no segments".to_owned(),
             _ => format!("{} no owner", agreeing(unserved, "segment has", "segments have")),
-        },
-    );
+        }
+    });
     let versions: BTreeSet<&str> =
         overview.state.members().iter().map(|member| member.software.as_str()).collect();
     observe.check(HealthCode::MixedVersions, versions.len() > 1, || {

@@ -11,12 +11,12 @@ use crate::overview::Overview;
 const LAG_ENTRIES_MAX: u64 = 1_000;
 
 /// Updates the health codes from one overview.
-pub fn check_health(observe: &Observe, overview: &Overview, joining: bool) {
-    check_quorum(observe, overview, joining);
+pub fn check_health(observe: &Observe, overview: &Overview, is_outside: bool) {
+    check_quorum(observe, overview, is_outside);
     check_this_node(observe, overview);
 }
 
-fn check_quorum(observe: &Observe, overview: &Overview, joining: bool) {
+fn check_quorum(observe: &Observe, overview: &Overview, is_outside: bool) {
     let Quorum { voters, up, spare, has_quorum, lagging } = overview.quorum();
     let lags = || overview.lagging.iter().filter(|(node, _)| overview.raft.voters.contains(node));
     let all = agreeing(voters, "voter", "voters");
@@ -31,7 +31,7 @@ fn check_quorum(observe: &Observe, overview: &Overview, joining: bool) {
     let is_stalled = |node| matches!(overview.lagging.get(&node), Some(Lag::Snapshot(_) | Lag::Behind(_)));
     let stores_entries = |node| overview.is_up(node) && (overview.is_committing || !is_stalled(node));
     let can_commit = has_quorum && overview.has_majority(stores_entries);
-    observe.check(HealthCode::NoQuorum, !joining && voters > 0 && !can_commit, count);
+    observe.check(HealthCode::NoQuorum, !is_outside && voters > 0 && !can_commit, count);
     // A cluster of one node is a deliberate choice.
     let lone = overview.state.members().len() == 1;
     observe.check(HealthCode::Lone, lone, || "the cluster has one node and tolerates no failure");
