@@ -13,6 +13,7 @@ mod exchange;
 mod files;
 pub mod gaps;
 mod keys;
+mod pace;
 pub mod port_blocks;
 mod recorder;
 mod retention_clock;

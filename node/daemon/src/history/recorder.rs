@@ -5,8 +5,7 @@
 //!   no space or descriptors   ─> stop recording, and retry ────────────────────────┴─> a gap, and a copy is due
 //! ```
 //!
-//! The thread pauses after each batch or job for a multiple of the CPU time that it took, and so uses at most a quarter
-//! of a core. Its low priority lets the tunnels go first. Queries do not wait for a pause.
+//! The thread has a low priority, and pauses after each batch or job (`pace`). Queries do not wait for a pause.
 //!
 //! An idle thread has one timer: the expiry of the oldest session, or the next save of the clock of retention.
 
@@ -26,6 +25,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until};
 
 use super::files;
+use super::pace::Cycle;
 use super::retention_clock::SAVE_INTERVAL_MS;
 use super::store::{Store, StoreError, StoreResult};
 use crate::cluster::time::ClusterClock;
@@ -37,10 +37,6 @@ const BATCH_DELAY: Duration = Duration::from_millis(200);
 /// The most entries of each queue in one batch, and in the batch that precedes an urgent job.
 const BATCH_MAX: usize = 128;
 const URGENT_BATCH_MAX: usize = 1_024;
-
-/// The length of a pause as a multiple of the preceding work, and its limit.
-const PAUSE_FACTOR: u32 = 3;
-const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Time for which written entries may stay unflushed. After a crash, the Raft log and the other nodes supply them again.
 const FLUSH_DELAY: Duration = Duration::from_secs(2);
@@ -108,6 +104,8 @@ pub(super) struct Recorder {
     flush_at: Option<Instant>,
     wake_at: Option<Instant>,
     paused_until: Option<Instant>,
+    /// The number of entries that have been taken from the journal.
+    taken: usize,
     copies_announced: u64,
 }
 
@@ -128,12 +126,14 @@ impl Recorder {
             flush_at: None,
             wake_at: Some(Instant::now()),
             paused_until: None,
+            taken: 0,
             copies_announced: 0,
         }
     }
 
     /// Runs until all handles are dropped. Blocks, so it needs a runtime of its own.
     pub async fn run(mut self) {
+        let (mut ended, mut received) = (Instant::now(), 0);
         loop {
             let is_active = self.paused_until.is_none();
             let is_idle = is_active && self.entries.is_empty() && self.counts.is_empty();
@@ -162,12 +162,19 @@ impl Recorder {
                     continue;
                 }
             };
-            let began = thread_time();
+            let (began, cpu_before) = (Instant::now(), thread_time());
             self.signals.busy_since.store(SystemClock.now().0.max(1), Relaxed);
             self.step(job, batch_max);
             self.signals.busy_since.store(0, Relaxed);
-            let work = thread_time().saturating_sub(began);
-            self.paused_until = Some(Instant::now() + (work * PAUSE_FACTOR).min(PAUSE_MAX));
+            let (now, total) = (Instant::now(), self.taken + self.setup.journal.entries.len());
+            let cycle = Cycle {
+                period: now - ended,
+                arrivals: total.saturating_sub(received),
+                elapsed: now - began,
+                cpu: thread_time().saturating_sub(cpu_before),
+            };
+            (ended, received) = (now, total);
+            self.paused_until = Some(now + cycle.pause());
         }
     }
 
@@ -216,6 +223,7 @@ impl Recorder {
         // A count is queued after the transition that created its session, so the journal must be read first.
         let (counts, journal) = (self.queues.counts.len().min(batch_max), &mut self.setup.journal.entries);
         self.entries.extend(std::iter::from_fn(|| journal.try_recv().ok()).take(batch_max));
+        self.taken += self.entries.len();
         let is_behind = self.entries.len() >= batch_max && !journal.is_empty();
         if !is_behind {
             self.counts.extend(std::iter::from_fn(|| self.queues.counts.try_recv().ok()).take(counts));
