@@ -13,6 +13,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 pub const OFFER: &[u8] = b"B?";
 pub const ACCEPT: &[u8] = b"B!";
 
+/// ECT(0), which no bundle has. Where a switch resets the DSCP, GRO would otherwise append an offer to a bundle.
+pub const ECN: u8 = 0b10;
+
 pub const INTERVAL_MS: u64 = 250;
 
 /// The rounds of offers for which an acceptance is valid.

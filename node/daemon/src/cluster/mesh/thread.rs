@@ -550,7 +550,11 @@ impl MeshLoop {
             return self.shared.count(MeshDrop::NoPath, 1);
         };
         slot[HEADROOM..][..text.len()].copy_from_slice(text);
-        let tos = if kind == Kind::Packet { 0 } else { PROBE_TOS };
+        let tos = match kind {
+            Kind::Packet => 0,
+            Kind::Answer if offer::workers_of(OFFER, text).is_some() => PROBE_TOS | offer::ECN,
+            _ => PROBE_TOS,
+        };
         match path.session.batch(1).seal(kind, &mut slot[..len]) {
             Ok(()) => sending.commit(Route { peer: path.address, tos }, len),
             Err(error) => {
