@@ -19,6 +19,8 @@ scenarios! {
     "checks::private_vlan_and_restart" => private_vlan_and_restart,
     /// a node that joins with a dead port, and so has never passed a check, is evacuated until the port works; one that starts without a carrier gets no segment
     "checks::join_with_dead_port" => join_with_dead_port,
+    /// two nodes that join on the same wrong VLAN, where they reach each other, are both evacuated
+    "checks::join_on_wrong_vlan" => join_on_wrong_vlan,
     /// a node with a dead port whose planned move stalls is fenced
     "checks::stalled_move" => stalled_move,
 }
@@ -181,6 +183,26 @@ fn join_with_dead_port(env: &TestEnv) -> Result {
     cluster.node(edge).wait_raised("cut-off", "critical")?;
     std::thread::sleep(OBSERVATION);
     ensure_got_no_segment(&cluster, edge)
+}
+
+fn join_on_wrong_vlan(env: &TestEnv) -> Result {
+    let mut cluster = Cluster::build(env, ClusterSpec::relaxed())?;
+    let later = [Edge::named("edge-2")?, Edge::named("edge-3")?];
+    let [one, other] = later.map(|edge| edge.port(Net::Outside));
+    for [inside, outside] in [["iifname", "oifname"], ["oifname", "iifname"]] {
+        cluster
+            .fabric
+            .add_rule(&format!("{inside} {{ {one}, {other} }} {outside} != {{ {one}, {other} }} drop"))?;
+    }
+    cluster.form(1, &Gateway::default().toml())?;
+    for edge in later {
+        cluster.join(edge)?;
+        cluster.node(edge).wait_raised("evacuated", "critical")?;
+    }
+    std::thread::sleep(OBSERVATION);
+    later.into_iter().try_for_each(|edge| cluster.wait_evacuated(edge))?;
+    cluster.fabric.heal()?;
+    cluster.wait_balanced()
 }
 
 /// Checks that the running process of `edge` has never been given a segment.

@@ -47,6 +47,8 @@ pub struct Target {
     echo: Box<dyn Echo>,
     /// The largest probe that has ever returned.
     pub proven: Option<Size>,
+    /// Its replies show that the port is on the right network.
+    pub is_reference: bool,
     /// The address answers another gateway on the same subnet.
     pub answers_others: bool,
     pub outcome: CheckOutcome,
@@ -69,9 +71,9 @@ impl Probes {
         self.burst_left > 0
     }
 
-    /// Returns whether no address has ever answered, as on a network that filters pings, or behind a miswired port.
+    /// Returns whether no reference has ever answered, as on a network that filters pings, or behind a miswired port.
     pub fn is_unproven(&self) -> bool {
-        self.targets.values().all(|target| target.proven.is_none())
+        self.targets.values().all(|target| !target.is_reference || target.proven.is_none())
     }
 
     /// To be called shortly after `round`, while measuring. If every reply arrives later, the probes wait in a queue.
@@ -115,6 +117,7 @@ impl Target {
         Target {
             echo,
             proven,
+            is_reference: true,
             answers_others: false,
             outcome: CheckOutcome::Unknown,
             next_round: 0,

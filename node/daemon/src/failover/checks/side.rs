@@ -50,6 +50,12 @@ impl Side {
                 targets.insert(*ip, Target::new(echo, proven.probes.get(ip).copied()));
             }
         }
+        // Later gateways may share a wrong network with this node.
+        let first = wanted.values().filter(|(kind, _)| *kind == CheckKind::Node).map(|(_, node)| *node).min();
+        for (ip, target) in targets.iter_mut() {
+            let (kind, node) = wanted[ip];
+            target.is_reference = kind != CheckKind::Node || Some(node) == first;
+        }
         self.link = link;
         self.probes.round(|| network.traffic(side));
         let targets = self.probes.targets.iter();
