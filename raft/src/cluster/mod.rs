@@ -161,6 +161,11 @@ pub enum OpenError {
     Pki(#[from] PkiError),
 }
 
+/// Returns the error of the state or the log for which Raft has stopped. openraft keeps only its text.
+fn stop_cause(published: &Published, log: &StopReason) -> Option<StoreError> {
+    published.too_old().borrow().clone().or_else(|| log.cause())
+}
+
 /// Applies a change to a state without a log, as the command at `index`, and opens its replies. For benchmarks that
 /// exclude disks and links.
 pub fn commit_without_log<T>(
@@ -504,7 +509,7 @@ impl Inner {
 
     /// Returns the reason why this node has stopped, if it is more specific than openraft's.
     fn cause(&self) -> Option<StoreError> {
-        self.published.too_old().borrow().clone().or_else(|| self.stop_reason.cause())
+        stop_cause(&self.published, &self.stop_reason)
     }
 
     fn explain(&self, error: ProposeError) -> ProposeError {

@@ -41,14 +41,15 @@ pub(crate) async fn start(
     let mark_dir = options.mark_dir.as_deref();
     let (continuity, log) = Continuity::open(mark_dir, &identity, origin, log, machine.last()).await?;
     let started = RaftNode::start(&identity, &options.timing, links, log, machine, continuity).await;
-    let too_old = || published.too_old().borrow().clone();
-    let raft = started.map_err(|why| too_old().map_or(OpenError::Raft(why), OpenError::Store))?;
+    let explain =
+        |why| super::stop_cause(&published, &stop_reason).map_or(OpenError::Raft(why), OpenError::Store);
+    let raft = started.map_err(explain)?;
     if identity.phase == Phase::Founding {
-        raft.initialize([(identity.node, identity.me.clone())].into()).await.map_err(OpenError::Raft)?;
+        raft.initialize([(identity.node, identity.me.clone())].into()).await.map_err(explain)?;
         identity.phase = Phase::Member;
         dir.bind(&identity)?;
     }
-    raft.campaign_if_alone().await.map_err(OpenError::Raft)?;
+    raft.campaign_if_alone().await.map_err(explain)?;
     let (batcher, changes) = batch::Batcher::new();
     let inner = Arc::new(Inner {
         identity,
