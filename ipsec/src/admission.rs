@@ -216,7 +216,10 @@ fn check_method(connection: &Connection, record: &IkeRecord, utc: Millis) -> Res
             if !connection.has_rules && !session.groups.filter_ids.is_empty() {
                 return Err(Denial::Filter);
             }
-            connection.admits_class(&session.class).then_some(()).ok_or(Denial::Group)
+            // Before cluster version 3, all names were trusted and no session was marked as verified.
+            let is_claimed = connection.is_unverified(&record.peer_id) && !session.groups.verified;
+            let classes = if is_claimed { &[] } else { &session.class[..] };
+            connection.admits_class(classes).then_some(()).ok_or(Denial::Group)
         }
         // The new IKE SA of a rekey collision gets the session only together with the children.
         (Auth::Radius(_), None, None) if record.children.is_empty() => Ok(()),

@@ -57,8 +57,12 @@ impl Connection {
 
     fn accepts_credentials_of(&self, later: &Connection) -> bool {
         let has_method = match (&self.remote_auth, &later.remote_auth) {
-            (Auth::Psk, Auth::Psk) | (Auth::Eap, Auth::Eap) => true,
-            (Auth::Radius(own), Auth::Radius(other)) => own.name == other.name,
+            // The server can select a connection by naming its pool.
+            (Auth::Radius(own), Auth::Radius(other)) if own.name == other.name => {
+                is_subset(&later.pools, &self.pools)
+            }
+            // The first connection for a name decides who checks its password.
+            (Auth::Psk, Auth::Psk) | (Auth::Eap | Auth::Radius(_), Auth::Eap | Auth::Radius(_)) => true,
             (Auth::Certificate(own), Auth::Certificate(other)) | (Auth::Tls(own), Auth::Tls(other)) => {
                 own.covers(other) && (!own.binds_raw_keys() || self.remote_id == later.remote_id)
             }

@@ -15,6 +15,7 @@ use crypto::Secret;
 use super::packet::{PacketBuilder, RawRequest, open_request};
 use super::restrictions::vendor_restrictions;
 use super::{AUTHENTICATOR_LEN, Attribute, DiscardReason, PORT_VIRTUAL, TooLong, attribute, code};
+use crate::policy::{LoginName, Matching};
 use crate::record::{IkeRecord, Session};
 use crate::types::Millis;
 
@@ -226,9 +227,11 @@ impl SessionFilter {
         let fits = |wanted: &Option<Vec<u8>>, is: &[u8]| {
             wanted.as_ref().is_none_or(|wanted| wanted.eq_ignore_ascii_case(is))
         };
+        // A user can log in with any capitals, and is still the same peer.
+        let identity = |name: &[u8]| LoginName::of_eap(name, Matching::First).into_id();
         let has = |address| record.inner_addresses.contains(address);
         fits(&self.session, session.id.to_string().as_bytes())
-            && self.user.as_ref().is_none_or(|user| *user == session.user)
+            && self.user.as_ref().is_none_or(|user| identity(user) == identity(&session.user))
             && self.port.zip(session.port).is_none_or(|(wanted, port)| wanted == port)
             && fits(&self.calling, record.path.peer.ip().to_string().as_bytes())
             && fits(&self.called, record.path.local.ip().to_string().as_bytes())
@@ -334,10 +337,11 @@ mod tests {
             gateway_addresses: ip("192.0.2.1"),
         };
         assert!(whole.matches(&record, &session) && SessionFilter::default().matches(&record, &session));
+        assert!(SessionFilter { user: some("Anna"), ..whole.clone() }.matches(&record, &session));
         let others = [
             SessionFilter { session: some("0700000012345679"), ..whole.clone() },
             SessionFilter { port: Some(6), ..whole.clone() },
-            SessionFilter { user: some("Anna"), ..whole.clone() },
+            SessionFilter { user: some("CORP\\anna"), ..whole.clone() },
             SessionFilter { addresses: ip("10.99.0.3"), ..whole.clone() },
             SessionFilter { calling: some("198.51.100.8"), ..whole.clone() },
             SessionFilter { called: some("192.0.2.2"), ..whole.clone() },

@@ -209,6 +209,12 @@ fn certificate_does_not_get_the_group_or_pool_of_the_claimed_name() {
         let (client, _) = negotiate_with(&mut lab, &corp, &[method], &[method], &restrictions);
         let expected = (refusal.is_none(), Vec::from_iter(refusal));
         assert_eq!((client.is_up(), lab.refusals()), expected, "{method} {group:?} {has_two_pools}");
+        // A group that is required later is judged like one at the login.
+        lab.gateway.connections[0].criteria.groups = vec!["admins".to_owned()];
+        for record in lab.records.values() {
+            let is_admitted = ipsec::admission::admit(&lab.gateway, record, record.established_at).is_ok();
+            assert_eq!(is_admitted, names_verified || method == PEAP, "{method}");
+        }
     }
 }
 

@@ -167,7 +167,7 @@ fn certified_identity_needs_the_type_of_the_entry_that_it_matches() {
 
 #[test]
 fn only_completely_shadowed_connections_draw_a_warning() {
-    // The selection, the method, the keys of two connections, and whether the first shadows the second.
+    // The selection, the method or both methods, the keys of two connections, and whether the first shadows the second.
     for (selection, auth, first, second, expected) in [
         ("first", "psk", "", "remote.id = 'anna'", true),
         ("first", "psk", "remote.id = 'anna'", "", false),
@@ -189,19 +189,29 @@ fn only_completely_shadowed_connections_draw_a_warning() {
         ("first", "eap-mschapv2", "remote.eap_id = 'anna'", "", false),
         ("first", "eap-radius", "", "remote.groups = 'a'", true),
         ("first", "eap-radius", "remote.groups = 'a'", "", false),
+        ("first", "eap-radius", "pool = 'p'", "pool = 'p'", true),
+        ("first", "eap-radius", "pool = 'p'", "pool = 'q'", false),
+        ("first", "eap-radius eap-mschapv2", "", "", true),
+        ("first", "eap-mschapv2 eap-radius", "", "", true),
+        ("first", "eap-mschapv2 eap-radius", "remote.eap_id = 'anna'", "", false),
         ("best", "psk", "", "remote.id = 'anna'", false),
         ("best", "psk", "", "preference = 1", false),
         ("best", "psk", "remote.id = 'anna'", "remote.id = 'anna'", true),
         ("best", "eap-mschapv2", "", "remote.eap_id = 'anna'", true),
     ] {
-        let common = format!(
-            "local.auth = 'cert'\nlocal.cert = 'gw.pem'\nlocal.key = 'gw.key'\nremote.auth = '{auth}'\n\
-             children.net = {{ local_ts = '10.10.0.0/24', remote_ts = '10.20.0.0/24' }}"
-        );
+        let (first_auth, second_auth) = auth.split_once(' ').unwrap_or((auth, auth));
+        let [first, second] = [(first_auth, first), (second_auth, second)].map(|(auth, keys)| {
+            let remote_ts = if keys.starts_with("pool") { "" } else { ", remote_ts = '10.20.0.0/24'" };
+            format!(
+                "local.auth = 'cert'\nlocal.cert = 'gw.pem'\nlocal.key = 'gw.key'\nremote.auth = '{auth}'\n\
+                 children.net = {{ local_ts = '10.10.0.0/24'{remote_ts} }}\n{keys}"
+            )
+        });
         let text = format!(
             "version = 1\nselection = '{selection}'\nauthorities.a.file = 'corp-ca.pem'\n\
+             pools.p.addresses = '10.98.0.0/24'\npools.q.addresses = '10.99.0.0/24'\n\
              radius.a = {{ servers = '10.0.0.1', secret.file = 'corp.secret' }}\n\
-             [connections.one]\n{common}\n{first}\n[connections.two]\n{common}\n{second}\n"
+             [connections.one]\n{first}\n[connections.two]\n{second}\n"
         );
         let source = with_all_files(&text).with_dialect(Dialect::V3);
         let messages = diagnose(&source);
