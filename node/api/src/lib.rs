@@ -96,6 +96,16 @@ impl Status {
     pub fn is_taken_out(&self) -> bool {
         self.health.iter().any(|raised| raised.code == "taken-out")
     }
+
+    /// Returns whether the cluster has removed this node.
+    pub fn is_removed(&self) -> bool {
+        self.health.iter().any(|raised| raised.code == "removed")
+    }
+
+    /// Returns whether this node sees no majority, and does not know that the others have one.
+    pub fn lacks_quorum(&self) -> bool {
+        !self.quorum.has_quorum && !self.is_taken_out() && !self.is_removed()
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -339,6 +349,9 @@ pub struct Drained {
     pub safe_to_stop: bool,
     /// Number of additional failures that the cluster then tolerates.
     pub spare_without: u32,
+    /// Number of tunnels that were closed at the deadline, because their peers still used the node's own address.
+    #[serde(default)]
+    pub disconnected: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]

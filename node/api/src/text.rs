@@ -16,14 +16,16 @@ pub fn headline(status: &Status) -> String {
     if quorum.voters == 0 {
         return format!("joining: {} has not received the cluster state yet", status.node);
     }
-    // Without TCP, such a node sees no quorum although the others have one.
+    if status.is_removed() {
+        return format!("REMOVED: {} is no longer a member of the cluster.", status.node);
+    }
     if status.is_taken_out() {
         return format!(
             "TAKEN OUT: the disk or the links of {} are faulty. Other nodes serve its segments.",
             status.node
         );
     }
-    if !quorum.has_quorum {
+    if status.lacks_quorum() {
         return format!(
             "NO QUORUM: this node sees {} of {} voters. It owns no segments and sends no traffic.",
             quorum.up, quorum.voters

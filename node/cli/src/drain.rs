@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use node_api::error::{Exit, UserError};
+use node_api::output::counted;
 use node_api::{Drained, Undrained, rows};
 use node_config::units::grouped;
 use node_control::call;
@@ -45,7 +46,7 @@ pub fn undrain(args: UndrainArgs, context: &Context) -> Result<Exit, UserError> 
 }
 
 pub fn drained_text(drained: &Drained) -> String {
-    let Drained { node, segments, took_ms, owners, safe_to_stop, spare_without } = drained;
+    let Drained { node, segments, took_ms, owners, safe_to_stop, spare_without, disconnected } = drained;
     let shares: Vec<String> =
         owners.iter().map(|share| format!("{} has {}", share.node, grouped(share.segments.into()))).collect();
     let moved = match segments {
@@ -59,8 +60,12 @@ pub fn drained_text(drained: &Drained) -> String {
         (true, 1) => "Safe to stop it: the cluster then tolerates one more failure".to_owned(),
         (true, n) => format!("Safe to stop it: the cluster then tolerates {n} more failures"),
     };
+    let closed = match disconnected {
+        0 => String::new(),
+        n => format!("closed {} that had not left {node} by the deadline\n", counted(*n, "tunnel")),
+    };
     format!(
-        "{moved}; {}\n{node} owns no segments and still votes. {after}.\nundo:  pontoon undrain {node}\n",
+        "{moved}; {}\n{closed}{node} owns no segments and still votes. {after}.\nundo:  pontoon undrain {node}\n",
         shares.join(", ")
     )
 }

@@ -42,8 +42,7 @@ pub fn text(status: &Status) -> String {
     if status.quorum.voters == 0 {
         return text + "\n" + &health(status);
     }
-    // A node that is taken out knows that the others have a majority.
-    if !status.quorum.has_quorum && !status.is_taken_out() {
+    if status.lacks_quorum() {
         text.push_str(&no_quorum_advice(status));
     }
     let addresses: Vec<String> = status.service_addresses.iter().map(ToString::to_string).collect();

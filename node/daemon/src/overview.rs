@@ -16,6 +16,7 @@ use crate::cluster::replication::{Lag, ReplicationMonitor};
 use crate::cluster::rpc::Rpc;
 use crate::cluster::stats;
 use crate::cluster::stats::{LeaseStats, NodeStats, StatsRequest};
+use crate::cluster::stranded;
 use crate::failover::load::ClusterLoad;
 use crate::failover::witness;
 
@@ -308,7 +309,7 @@ impl Overview {
         match member.draining {
             Draining::No if member.incarnation.0 == 0 => api::NodeState::Joining,
             Draining::No => api::NodeState::Up,
-            _ if owned > 0 => api::NodeState::Draining,
+            _ if owned > 0 || stranded::has_any(&self.state, member.id) => api::NodeState::Draining,
             _ => api::NodeState::Drained,
         }
     }

@@ -164,11 +164,14 @@ fn deadline(env: &TestEnv) -> Result {
     fixture.cluster.fail_over(dialled)?;
     fixture.cluster.restart_and_rebalance(dialled)?;
     fixture.ping()?;
-    fixture.cluster.node(dialled).cli_ok(&["drain", "--deadline", "6s"])?;
+    let drained = fixture.cluster.node(dialled).json(&["drain", "--deadline", "6s"])?;
+    ensure!(drained["disconnected"] == 1, "the drain reports {drained}");
     fixture.client.wait_for_log(0, "received DELETE for IKE_SA", TIMEOUT)?;
     wait_no_sas(&fixture.client, fixture.cluster.any()?, TIMEOUT)?;
     fixture.client.initiate(ALICE)?;
     fixture.ping()?;
+    let status = fixture.cluster.node(dialled).cli_ok(&["status"])?;
+    ensure!(status.contains("draining"), "a peer is back at the node's address, but:\n{status}");
     fixture.cluster.check_source_addresses()
 }
 

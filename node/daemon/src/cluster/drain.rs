@@ -46,6 +46,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Drained {
     /// Number of segments that the node owned before.
     pub segments: usize,
+    /// Number of IKE SAs that were deleted, because their peers still used an own address of the node.
+    pub disconnected: usize,
     pub took: Duration,
 }
 
@@ -60,7 +62,7 @@ pub async fn drain(
 ) -> Result<Drained, UserError> {
     let started = Instant::now();
     if cluster.state().members().is_witness(node) {
-        return Ok(Drained { segments: 0, took: Duration::ZERO });
+        return Ok(Drained { segments: 0, disconnected: 0, took: Duration::ZERO });
     }
     let segments = owned(cluster, node);
     if segments > 0 {
@@ -83,9 +85,9 @@ pub async fn drain(
         done = timeout_at(started + timeout, until_drained(cluster, rpc, node)) => done.map_err(|_| timeout_error())?,
         fault = until_impossible(cluster, rpc, node) => return Err(fault),
     }
-    super::stranded::clear(cluster, rpc, node, started + timeout).await?;
+    let disconnected = super::stranded::clear(cluster, rpc, node, started + timeout).await?;
     check_not_cancelled(cluster, node)?;
-    Ok(Drained { segments, took: started.elapsed() })
+    Ok(Drained { segments, disconnected, took: started.elapsed() })
 }
 
 /// Fails if an `undrain` has ended the drain of `node`, which is then not safe to stop.

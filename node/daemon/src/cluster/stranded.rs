@@ -20,10 +20,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time allowed for the Deletes, which leave through the drained node.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Waits until no peer uses an own address of `node`, and deletes the IKE SAs of those that still do at `deadline`.
-pub async fn clear(cluster: &Cluster, rpc: &Rpc, node: NodeId, deadline: Instant) -> Result<(), UserError> {
+/// Waits until no peer uses an own address of `node`, and deletes the IKE SAs of those that still do at `deadline`. Returns
+/// their number.
+pub async fn clear(
+    cluster: &Cluster,
+    rpc: &Rpc,
+    node: NodeId,
+    deadline: Instant,
+) -> Result<usize, UserError> {
     if timeout_at(deadline, until_none(cluster, node)).await.is_ok() {
-        return Ok(());
+        return Ok(0);
     }
     let (stranded, deadline) = (list(cluster, node), Instant::now() + DELETE_TIMEOUT);
     tracing::warn!(%node, ike_sas = stranded.len(), "deleting the IKE SAs that have not left the drained node");
@@ -33,12 +39,12 @@ pub async fn clear(cluster: &Cluster, rpc: &Rpc, node: NodeId, deadline: Instant
     // A failed call matters only if SAs remain.
     let (_, closed) = tokio::join!(calls, timeout_at(deadline, until_none(cluster, node)));
     // The Delete of a closing SA may still wait behind another request. A peer that never responds is no error.
-    for spi in stranded {
+    for &spi in &stranded {
         while is_closing(&cluster.state(), spi) && Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-    closed.map_err(|_| {
+    closed.map(|()| stranded.len()).map_err(|_| {
         UserError::timed_out(format!(
             "{} the address of the drained node",
             agreeing(list(cluster, node).len(), "IKE SA still uses", "IKE SAs still use")
@@ -53,6 +59,11 @@ pub fn is_stranded(state: &State, node: NodeId, record: &IkeRecord) -> bool {
     let drained = state.members().get(node).filter(|member| member.draining != Draining::No);
     record.phase == Phase::Established
         && drained.is_some_and(|member| member.public.contains(&record.path.local.ip()))
+}
+
+/// Returns whether an IKE SA is stranded on `node`. With own addresses, this may visit all records.
+pub fn has_any(state: &State, node: NodeId) -> bool {
+    state.members().has_own_addresses(node) && state.records().any(|record| is_stranded(state, node, record))
 }
 
 fn is_closing(state: &State, spi: Spi) -> bool {

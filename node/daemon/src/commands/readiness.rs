@@ -41,7 +41,7 @@ impl Daemon {
                     Some(cluster) => {
                         drain::until_drained(&cluster, &self.rpc, cluster.node()).await;
                         stranded::until_none(&cluster, cluster.node()).await;
-                        true
+                        drain::check_not_cancelled(&cluster, cluster.node()).is_ok()
                     }
                     None => false,
                 },

@@ -28,6 +28,7 @@ impl Handle<call::Drain> for Daemon {
         Ok(api::Drained {
             node: node.name,
             segments: done.segments as u32,
+            disconnected: done.disconnected as u64,
             took_ms: done.took.as_millis() as u64,
             owners: overview.nodes().into_iter().map(share).filter(|share| share.segments > 0).collect(),
             safe_to_stop: without.has_quorum,

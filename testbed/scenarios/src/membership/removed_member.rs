@@ -28,7 +28,7 @@ const KIND_AT: usize = 8;
 const KINDS: [(&str, u8); 3] =
     [("probe", PROBE), ("bundle of inner packets", INNER), ("bundle of ESP", INNER + 1)];
 const PROBE: u8 = node_daemon::cluster::mesh::Kind::Probe as u8;
-const INNER: u8 = node_daemon::cluster::mesh::Kind::ALL.len() as u8;
+const INNER: u8 = node_daemon::cluster::mesh::Kind::Packet as u8 + 1;
 
 fn removed(env: &TestEnv) -> Result {
     let spec = ClusterSpec { members: Some(2), ..ClusterSpec::relaxed() };
@@ -88,6 +88,8 @@ fn check_excluded(cluster: &Cluster, removed: Edge, member: Edge, removal: u64) 
         ensure!(blamed.is_none(), "the removed node raises {blamed:?} for a cluster that works");
         Ok(())
     })?;
+    let text = node.cli_ok(&["status"])?;
+    ensure!(text.starts_with("REMOVED") && !text.contains("recover"), "the removed node prints:\n{text}");
     let (_, applied, _) = cluster.digest(removed)?;
     ensure!(applied < removal, "the node has applied entry {applied}, but was removed by entry {removal}");
     Ok(())
