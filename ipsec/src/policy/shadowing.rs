@@ -34,7 +34,6 @@ impl Connection {
         let (own, other) = (&self.criteria, &later.criteria);
         self.remote_address.covers(&later.remote_address)
             && permits_all(&own.local_addresses, &other.local_addresses)
-            && permits_all(&own.groups, &other.groups)
             && (self.local_id == later.local_id || self.local_id == Identity::ANY)
             && (own.matching != Matching::Best || self.ranks_as_high_as(later))
             && self.accepts_credentials_of(later)
@@ -56,15 +55,19 @@ impl Connection {
     }
 
     fn accepts_credentials_of(&self, later: &Connection) -> bool {
+        let has_groups = permits_all(&self.criteria.groups, &later.criteria.groups);
         let has_method = match (&self.remote_auth, &later.remote_auth) {
-            // The server can select a connection by naming its pool.
+            // The first connection for a name decides who checks its password. A server's groups and pools can then select
+            // only among the connections of that server.
             (Auth::Radius(own), Auth::Radius(other)) if own.name == other.name => {
-                is_subset(&later.pools, &self.pools)
+                has_groups && is_subset(&later.pools, &self.pools)
             }
-            // The first connection for a name decides who checks its password.
-            (Auth::Psk, Auth::Psk) | (Auth::Eap | Auth::Radius(_), Auth::Eap | Auth::Radius(_)) => true,
+            (Auth::Radius(_), Auth::Eap | Auth::Radius(_)) => true,
+            (Auth::Psk, Auth::Psk) | (Auth::Eap, Auth::Eap | Auth::Radius(_)) => has_groups,
             (Auth::Certificate(own), Auth::Certificate(other)) | (Auth::Tls(own), Auth::Tls(other)) => {
-                own.covers(other) && (!own.binds_raw_keys() || self.remote_id == later.remote_id)
+                has_groups
+                    && own.covers(other)
+                    && (!own.binds_raw_keys() || self.remote_id == later.remote_id)
             }
             _ => false,
         };

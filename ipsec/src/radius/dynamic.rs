@@ -15,7 +15,6 @@ use crypto::Secret;
 use super::packet::{PacketBuilder, RawRequest, open_request};
 use super::restrictions::vendor_restrictions;
 use super::{AUTHENTICATOR_LEN, Attribute, DiscardReason, PORT_VIRTUAL, TooLong, attribute, code};
-use crate::policy::{LoginName, Matching};
 use crate::record::{IkeRecord, Session};
 use crate::types::Millis;
 
@@ -227,11 +226,12 @@ impl SessionFilter {
         let fits = |wanted: &Option<Vec<u8>>, is: &[u8]| {
             wanted.as_ref().is_none_or(|wanted| wanted.eq_ignore_ascii_case(is))
         };
-        // A user can log in with any capitals, and is still the same peer.
-        let identity = |name: &[u8]| LoginName::of_eap(name, Matching::First).into_id();
         let has = |address| record.inner_addresses.contains(address);
         fits(&self.session, session.id.to_string().as_bytes())
-            && self.user.as_ref().is_none_or(|user| identity(user) == identity(&session.user))
+            && self
+                .user
+                .as_ref()
+                .is_none_or(|user| Session::user_key(user) == Session::user_key(&session.user))
             && self.port.zip(session.port).is_none_or(|(wanted, port)| wanted == port)
             && fits(&self.calling, record.path.peer.ip().to_string().as_bytes())
             && fits(&self.called, record.path.local.ip().to_string().as_bytes())

@@ -1,6 +1,7 @@
 //! The RADIUS session of an IKE SA: the user's authorization and the data needed for accounting.
 
 use crate::limits::COAS_PER_SECOND_MAX;
+use crate::policy::{Identity, LoginName, Matching};
 use crate::types::{Epoch, Millis, Spi};
 
 use super::codec::pb;
@@ -43,6 +44,11 @@ pub struct Coa {
 }
 
 impl Session {
+    /// Returns the identity by which a request of the server names a user, who can have logged in with any capitals.
+    pub fn user_key(name: &[u8]) -> Identity {
+        LoginName::of_eap(name, Matching::First).into_id()
+    }
+
     /// Returns whether `coa` is neither applied yet nor older than a request that is, and there is room to record it.
     pub fn accepts(&self, coa: Coa) -> bool {
         let Some(latest) = self.latest_coas.first() else { return true };

@@ -17,7 +17,7 @@ use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use ipsec::policy::Identity;
 use ipsec::record::{
-    AuthLifetime, Change, ChildRecord, Claimed, CloseReason, IkeRecord, Purpose, Refusal, Step,
+    AuthLifetime, Change, ChildRecord, Claimed, CloseReason, IkeRecord, Purpose, Refusal, Session, Step,
 };
 use ipsec::types::{ChildSpi, EspSeq, Revision, Segment, Spi};
 
@@ -185,8 +185,9 @@ impl Sas {
 
     /// Returns the records with a RADIUS session of this user.
     pub fn of_session_user(&self, user: &[u8]) -> impl Iterator<Item = &Arc<IkeRecord>> {
-        let candidates = self.by_session_user.candidates(user, ALL_SPIS).filter_map(|spi| self.get(spi));
-        candidates.filter(move |record| session_user(record) == Some(user))
+        let user = Session::user_key(user);
+        let candidates = self.by_session_user.candidates(&user, ALL_SPIS).filter_map(|spi| self.get(spi));
+        candidates.filter(move |record| session_user(record).as_ref() == Some(&user))
     }
 
     /// Returns the records of a segment that have requested a Child SA, which `ike_of` does not find yet.
@@ -537,8 +538,8 @@ fn session_id(record: &IkeRecord) -> Option<Spi> {
     record.session.as_ref().map(|session| session.id)
 }
 
-fn session_user(record: &IkeRecord) -> Option<&[u8]> {
-    record.session.as_ref().map(|session| &session.user[..])
+fn session_user(record: &IkeRecord) -> Option<Identity> {
+    record.session.as_ref().map(|session| Session::user_key(&session.user))
 }
 
 /// Checks that no Child SA SPI occurs twice in `writes`. That suffices: new SPIs were free, and moved ones come from

@@ -41,7 +41,9 @@ impl Daemon {
                     Some(cluster) => {
                         drain::until_drained(&cluster, &self.rpc, cluster.node()).await;
                         stranded::until_none(&cluster, cluster.node()).await;
-                        drain::check_not_cancelled(&cluster, cluster.node()).is_ok()
+                        // An `undrain` ends that wait too, and leaves the peers at the node's address.
+                        !cluster.state().members().has_own_addresses(cluster.node())
+                            || drain::check_not_cancelled(&cluster, cluster.node()).is_ok()
                     }
                     None => false,
                 },

@@ -269,8 +269,8 @@ fn session_indices_follow_a_rekey() {
     };
     let found = |world: &World| {
         let (sas, spi_of) = (world.state.sas(), |record: &Arc<IkeRecord>| record.spi);
-        assert_eq!(sas.of_session(second).count() + sas.of_session_user(b"carol").count(), 0);
-        sas.of_session(first).chain(sas.of_session_user(b"Carol")).map(spi_of).collect::<Vec<_>>()
+        assert_eq!(sas.of_session(second).count() + sas.of_session_user(b"carl").count(), 0);
+        sas.of_session(first).chain(sas.of_session_user(b"carol")).map(spi_of).collect::<Vec<_>>()
     };
     let established = IkeRecord { session: Some(Box::new(session)), ..record(first, "carol", &[]) };
     world.apply_ok(world.sa(first, vec![establish(established)]));

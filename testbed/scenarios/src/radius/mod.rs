@@ -239,9 +239,9 @@ fn disconnect(env: &TestEnv) -> Result {
     let request = |fixture: &ClusterFixture, to: Edge, what: &str, attributes: &[String]| {
         server.send_request(&fixture.cluster.server, to.inside().into(), what, attributes)
     };
-    let user = format!("User-Name = {ALICE}");
+    let user = format!("User-Name = {}", ALICE.to_uppercase());
 
-    // Disconnect by user name, through a node that does not own the tunnel.
+    // Disconnect by user name in other capitals, through a node that does not own the tunnel.
     let id = connect(&fixture, &server)?;
     let other = non_owner(&fixture)?;
     let response = request(&fixture, other, "disconnect", std::slice::from_ref(&user))?;

@@ -191,7 +191,7 @@ fn only_completely_shadowed_connections_draw_a_warning() {
         ("first", "eap-radius", "remote.groups = 'a'", "", false),
         ("first", "eap-radius", "pool = 'p'", "pool = 'p'", true),
         ("first", "eap-radius", "pool = 'p'", "pool = 'q'", false),
-        ("first", "eap-radius eap-mschapv2", "", "", true),
+        ("first", "eap-radius eap-mschapv2", "remote.groups = 'a'", "", true),
         ("first", "eap-mschapv2 eap-radius", "", "", true),
         ("first", "eap-mschapv2 eap-radius", "remote.eap_id = 'anna'", "", false),
         ("best", "psk", "", "remote.id = 'anna'", false),

@@ -27,11 +27,13 @@ pub struct Side {
 
 impl Side {
     /// Runs one round of probes on side number `side`, where the other live gateways have the addresses `nodes`.
+    /// Of those, only a reply from `reference` proves the port.
     pub fn probe(
         &mut self,
         network: &dyn Network,
         side: usize,
         nodes: impl Iterator<Item = (NodeId, IpAddr)>,
+        reference: Option<NodeId>,
         proven: &mut Proven,
     ) -> Vec<CheckResult> {
         let (link, targets) = (network.link(side), &mut self.probes.targets);
@@ -50,11 +52,9 @@ impl Side {
                 targets.insert(*ip, Target::new(echo, proven.probes.get(ip).copied()));
             }
         }
-        // Later gateways may share a wrong network with this node.
-        let first = wanted.values().filter(|(kind, _)| *kind == CheckKind::Node).map(|(_, node)| *node).min();
         for (ip, target) in targets.iter_mut() {
             let (kind, node) = wanted[ip];
-            target.is_reference = kind != CheckKind::Node || Some(node) == first;
+            target.is_reference = kind != CheckKind::Node || reference == Some(NodeId(node));
         }
         self.link = link;
         self.probes.round(|| network.traffic(side));

@@ -205,9 +205,11 @@ impl Checks {
 
     fn check(&mut self, others: &[&Member]) -> Vec<CheckResult> {
         let (mut report, is_held) = (CheckReport::default(), self.is_held());
+        // Later gateways, and evacuated ones, may share a wrong network with this node.
+        let reference = others.iter().filter(|it| !it.cut_off).map(|it| it.id).min();
         for (at, (side, proven)) in self.sides.iter_mut().zip(&mut self.memory.sides).enumerate() {
             let nodes = others.iter().filter_map(|it| Some((it.id, self.addresses.get(&it.id)?.1[at]?)));
-            report.results.extend(side.probe(&*self.network, at, nodes, proven));
+            report.results.extend(side.probe(&*self.network, at, nodes, reference, proven));
             report.results.extend(side.check_routes(at, proven, is_held));
             report.addresses.push(side.own_address().map(|ip| ip.to_string()).unwrap_or_default());
         }
