@@ -34,12 +34,14 @@ pub struct Journal {
     pub entries: mpsc::Receiver<JournalEntry>,
     /// The number of dropped entries. The reader resets it.
     pub dropped: Arc<AtomicU64>,
+    /// The number of entries from which further ones are dropped.
+    pub capacity: Arc<AtomicUsize>,
 }
 
 #[derive(Debug)]
 pub struct JournalWriter {
     sender: mpsc::Sender<JournalEntry>,
-    capacity: AtomicUsize,
+    capacity: Arc<AtomicUsize>,
     dropped: Arc<AtomicU64>,
     reader: Mutex<Option<Journal>>,
 }
@@ -47,11 +49,12 @@ pub struct JournalWriter {
 impl Default for JournalWriter {
     fn default() -> JournalWriter {
         let ((sender, entries), dropped) = (mpsc::channel(CAPACITY_MAX), Arc::<AtomicU64>::default());
+        let capacity = Arc::new(AtomicUsize::new(CAPACITY_MIN));
         JournalWriter {
             sender,
-            capacity: AtomicUsize::new(CAPACITY_MIN),
+            capacity: capacity.clone(),
             dropped: dropped.clone(),
-            reader: Mutex::new(Some(Journal { entries, dropped })),
+            reader: Mutex::new(Some(Journal { entries, dropped, capacity })),
         }
     }
 }

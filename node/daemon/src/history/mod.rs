@@ -35,6 +35,7 @@ use node_observe::{HealthCode, Observe};
 use raft::Cluster;
 pub use search::PAGE_MAX;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout};
 
 use self::exchange::Exchange;
 use self::recorder::{Job, Queues, Recorder, Setup, Signals};
@@ -52,8 +53,9 @@ const JOBS_MAX: usize = 16;
 /// A batch that takes longer than this raises `history-stopped`.
 const STALL_MS: u64 = 120_000;
 
-/// Time that a stop waits for the last flush.
+/// Time that a stop waits for one batch and its flush, and for a whole backlog.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to this node's history. Clones share it. Until `start`, it records nothing.
 #[derive(Clone, Debug, Default)]
@@ -139,11 +141,20 @@ impl History {
         }
     }
 
-    /// Writes what is pending, before the process exits.
+    /// Writes the backlog before the process exits. The next start replays only what follows the log's last snapshot.
     pub async fn flush(&self) {
-        if tokio::time::timeout(FLUSH_TIMEOUT, self.run(Priority::Urgent, true, Store::flush)).await.is_err()
-        {
-            tracing::warn!("the session history was not flushed in time");
+        let Some(Channels { observe, .. }) = self.0.get() else { return };
+        let deadline = Instant::now() + BACKLOG_TIMEOUT;
+        loop {
+            let flushed = timeout(FLUSH_TIMEOUT, self.run(Priority::Urgent, true, Store::flush)).await;
+            let backlog = observe.metrics().history_backlog.get();
+            match flushed {
+                Ok(Some(())) if backlog == 0 => return,
+                Ok(Some(())) if Instant::now() < deadline => {}
+                // `history-stopped` has reported a store that cannot be used.
+                Ok(None) => return,
+                _ => return tracing::warn!(backlog, "the session history was not flushed in time"),
+            }
         }
     }
 

@@ -170,12 +170,19 @@ impl Recorder {
             let cycle = Cycle {
                 period: now - ended,
                 arrivals: total.saturating_sub(received),
+                fill: self.fill(),
                 elapsed: now - began,
                 cpu: thread_time().saturating_sub(cpu_before),
             };
             (ended, received) = (now, total);
             self.paused_until = Some(now + cycle.pause());
         }
+    }
+
+    fn fill(&self) -> f64 {
+        let (journal, counts) = (&self.setup.journal, &self.queues.counts);
+        let of_journal = journal.entries.len() as f64 / journal.capacity.load(Relaxed) as f64;
+        of_journal.max(counts.len() as f64 / counts.max_capacity() as f64)
     }
 
     fn step(&mut self, job: Option<Job>, batch_max: usize) {

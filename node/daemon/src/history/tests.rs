@@ -350,7 +350,11 @@ impl Running {
             node_keys: Box::new(|| Ok(vec![node_key(1)])),
             clock: clock.clone(),
             observe: observe.clone(),
-            journal: Journal { entries, dropped: dropped.clone() },
+            journal: Journal {
+                capacity: Arc::new(entries.max_capacity().into()),
+                entries,
+                dropped: dropped.clone(),
+            },
         });
         Running { history, clock, journal, dropped, observe }
     }
@@ -469,6 +473,17 @@ async fn backlog_is_reported_as_a_gap_and_not_copied_until_it_is_written() {
     until(|| metrics.history_sessions.get() == 1_500).await;
     assert_eq!((metrics.history_backlog.get(), metrics.history_dropped.get()), (0, 0));
     assert_eq!(running.history.search(any()).await.gaps, []);
+}
+
+#[tokio::test]
+#[ignore = "needs an idle machine"]
+async fn stop_writes_the_whole_backlog() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::start(dir.path());
+    let entries = (1..=1_200).flat_map(|n| session(n, "anna", n, n + 1));
+    entries.for_each(|entry| running.journal.try_send(entry).unwrap());
+    running.history.flush().await;
+    assert_eq!(running.journal.capacity(), running.journal.max_capacity());
 }
 
 /// Releases 91ce7d2 (version 3), 1b94dbf (version 4) and f09ae3d4 (version 5) each ran a cluster of one node, served two
