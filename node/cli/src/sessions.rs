@@ -7,7 +7,7 @@ use clap::Args;
 use node_api::error::{Exit, UserError};
 use node_api::output::{Format, Rows, agreeing, cell, or_dash};
 use node_api::rows;
-use node_api::sessions::{NO_END, Session, SessionQuery, Sessions, SessionsPage};
+use node_api::sessions::{NO_END, Period, Session, SessionQuery, Sessions, SessionsPage};
 use node_config::units::{format_bytes, format_duration};
 use node_control::call;
 
@@ -63,7 +63,7 @@ fn fetch(args: SessionsArgs, context: &Context) -> Result<Sessions, UserError> {
     loop {
         let SessionsPage { found, next } = context.call(call::Sessions { query: query.clone() })?;
         all.sessions.extend(found.sessions.into_iter().filter(|session| seen.insert(session.id.clone())));
-        add_new(&mut all.gaps, found.gaps);
+        add_gaps(&mut all.gaps, found.gaps);
         add_new(&mut all.unanswered, found.unanswered);
         (all.more, all.at, all.copying) = (found.more, found.at, found.copying);
         (query.before, query.limit) = (next, limit.saturating_sub(all.sessions.len() as u32));
@@ -71,6 +71,19 @@ fn fetch(args: SessionsArgs, context: &Context) -> Result<Sessions, UserError> {
             return Ok(all);
         }
     }
+}
+
+/// Joins periods that overlap, because the gap of a backlog ends later on each page. The times sort as text.
+fn add_gaps(gaps: &mut Vec<Period>, more: Vec<Period>) {
+    gaps.extend(more);
+    gaps.sort_by(|a, b| a.from.cmp(&b.from));
+    gaps.dedup_by(|later, earlier| {
+        let overlaps = later.from.as_ref().is_none_or(|from| *from <= earlier.to);
+        if overlaps && later.to > earlier.to {
+            earlier.to.clone_from(&later.to);
+        }
+        overlaps
+    });
 }
 
 fn add_new<T: PartialEq>(list: &mut Vec<T>, mut items: Vec<T>) {
@@ -161,4 +174,17 @@ fn notes(found: &Sessions, show: fn(&str) -> String) -> Vec<String> {
         found.copying.iter().map(|node| format!("{node} has not yet copied the history from all gateways")),
     );
     notes.into_iter().map(|note| format!("note: {note}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gaps_of_several_pages_are_joined_where_they_overlap() {
+        let gap = |from: Option<&str>, to: &str| Period { from: from.map(str::to_owned), to: to.to_owned() };
+        let mut gaps = vec![gap(None, "1"), gap(Some("3"), "5")];
+        add_gaps(&mut gaps, vec![gap(None, "1"), gap(Some("4"), "6")]);
+        assert_eq!(gaps, [gap(None, "1"), gap(Some("3"), "6")]);
+    }
 }

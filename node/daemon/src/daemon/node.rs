@@ -292,7 +292,9 @@ impl Node {
 
     /// Closes the history and the log. Erases the cluster state if the node has left.
     pub async fn shut_down(&self, reason: &ExitReason) -> Result<(), StoreError> {
-        self.history.flush().await;
+        if !matches!(reason, ExitReason::LeftCluster) {
+            self.history.flush().await;
+        }
         self.stop.send_replace(true);
         let Some(cluster) = self.cluster() else { return Ok(()) };
         if tokio::time::timeout(STOP_TIMEOUT, cluster.shutdown()).await.is_err() {

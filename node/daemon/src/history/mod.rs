@@ -35,7 +35,7 @@ use node_observe::{HealthCode, Observe};
 use raft::Cluster;
 pub use search::PAGE_MAX;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use self::exchange::Exchange;
 use self::recorder::{Job, Queues, Recorder, Setup, Signals};
@@ -53,9 +53,9 @@ const JOBS_MAX: usize = 16;
 /// A batch that takes longer than this raises `history-stopped`.
 const STALL_MS: u64 = 120_000;
 
-/// Time that a stop waits for one batch and its flush, and for a whole backlog.
+/// Time that a stop waits for a backlog to be written, and then for the last flush.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(15);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to this node's history. Clones share it. Until `start`, it records nothing.
 #[derive(Clone, Debug, Default)]
@@ -144,17 +144,15 @@ impl History {
     /// Writes the backlog before the process exits. The next start replays only what follows the log's last snapshot.
     pub async fn flush(&self) {
         let Some(Channels { observe, .. }) = self.0.get() else { return };
-        let deadline = Instant::now() + BACKLOG_TIMEOUT;
-        loop {
-            let flushed = timeout(FLUSH_TIMEOUT, self.run(Priority::Urgent, true, Store::flush)).await;
-            let backlog = observe.metrics().history_backlog.get();
-            match flushed {
-                Ok(Some(())) if backlog == 0 => return,
-                Ok(Some(())) if Instant::now() < deadline => {}
-                // `history-stopped` has reported a store that cannot be used.
-                Ok(None) => return,
-                _ => return tracing::warn!(backlog, "the session history was not flushed in time"),
-            }
+        let backlog = || observe.metrics().history_backlog.get();
+        // A batch precedes each urgent job, without a pause.
+        let write_batch = || self.run(Priority::Urgent, true, |_| Ok(()));
+        let write_all = async { while backlog() > 0 && write_batch().await.is_some() {} };
+        if timeout(BACKLOG_TIMEOUT, write_all).await.is_err() {
+            tracing::warn!(updates = backlog(), "the backlog of the session history was not written in time");
+        }
+        if timeout(FLUSH_TIMEOUT, self.run(Priority::Urgent, true, Store::flush)).await.is_err() {
+            tracing::warn!("the session history was not flushed in time");
         }
     }
 

@@ -1,9 +1,9 @@
 //! Decides how long the recorder pauses after a batch or a job.
 //!
-//! It always pauses for a multiple of its CPU time, and so uses at most a third of a core. While sessions change in a burst,
-//! it also pauses for a multiple of the time that it has waited for a CPU or the disk, which the logins need. A low priority
-//! alone does not achieve that: the logins often wait for a commit, and then find the recorder on their core. It
-//! stops yielding before its queues overflow.
+//! It normally pauses for a multiple of its CPU time, and so uses at most a third of a core. While sessions change in a burst,
+//! it yields to the logins: the pause is longer, and also counts the time spent waiting for a CPU or the disk. A low priority
+//! alone does not achieve that, because the recorder runs whenever the logins wait for a commit. It stops yielding before its
+//! queues overflow.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const BURST_RATE: f64 = 500.0;
 const FILL_MAX: f64 = 0.6;
 
 const CPU_FACTOR: u32 = 2;
-const WAIT_FACTOR: u32 = 10;
+const BURST_FACTOR: u32 = 10;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// One batch or job of the recorder, and the pause before it.
@@ -34,8 +34,8 @@ impl Cycle {
     pub fn pause(self) -> Duration {
         let is_burst = self.arrivals as f64 > BURST_RATE * self.period.as_secs_f64();
         let yields = is_burst && self.fill < FILL_MAX;
-        let waited = if yields { self.elapsed.saturating_sub(self.cpu) } else { Duration::ZERO };
-        (self.cpu * CPU_FACTOR + waited * WAIT_FACTOR).min(PAUSE_MAX)
+        let pause = if yields { self.elapsed * BURST_FACTOR } else { self.cpu * CPU_FACTOR };
+        pause.min(PAUSE_MAX)
     }
 }
 
@@ -44,13 +44,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_lengthens_the_pause_only_in_a_burst_that_the_queues_can_hold() {
+    fn recorder_yields_only_to_a_burst_that_the_queues_can_hold() {
         let ms = Duration::from_millis;
         for (arrivals, fill, elapsed_ms, expected_ms) in [
             (0, 0.0, 200, 20),
             (250, 0.0, 200, 20),
-            (600, 0.0, 10, 20),
-            (600, 0.0, 30, 220),
+            (600, 0.0, 10, 100),
+            (600, 0.0, 30, 300),
             (600, 0.5, 200, 1_000),
             (600, 0.7, 200, 20),
         ] {

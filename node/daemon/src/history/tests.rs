@@ -480,8 +480,9 @@ async fn backlog_is_reported_as_a_gap_and_not_copied_until_it_is_written() {
 async fn stop_writes_the_whole_backlog() {
     let dir = tempfile::tempdir().unwrap();
     let running = Running::start(dir.path());
-    let entries = (1..=1_200).flat_map(|n| session(n, "anna", n, n + 1));
+    let entries = (1..=2_000).flat_map(|n| session(n, "anna", n, n + 1));
     entries.for_each(|entry| running.journal.try_send(entry).unwrap());
+    until(|| running.observe.metrics().history_backlog.get() > 0).await;
     running.history.flush().await;
     assert_eq!(running.journal.capacity(), running.journal.max_capacity());
 }
