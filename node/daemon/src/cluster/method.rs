@@ -116,8 +116,8 @@ methods! {
     TRACE = 49, Json<WatchedProbe> => Json<Sighting>, since 6;
     /// Names the chain of the node's firewall that would drop a probe, or with `true` its reply.
     DROPPING_CHAIN = 50, Json<(WatchedProbe, bool)> => Json<Option<String>>, since 6;
-    /// Asks the leader to pass a `NOTICE` on to an owner that the caller does not reach.
-    RELAY_NOTICE = 51, NoticeRequest => (), since 6;
+    /// Passes a request on to a node that the caller does not reach, and returns what that responds (`Rpc::call_or_relay`).
+    RELAY = 51, RelayRequest => Vec<u8>, since 6;
 }
 
 impl<Q, A> Method<Q, A> {
@@ -157,7 +157,7 @@ mod tests {
             SESSION_TIMEOUT=9 LOAD=10 MAC_ADDRESSES=11 SILENCE=12 ROUTED=13 APPLIED=15 USAGE=16 ATTEMPTS=17 \
             SESSIONS=18 HISTORY=19 EVENTS=20 LOG=21 CAPTURE=22 CONSOLE=23 OCSP=24 NOTICE=25 CHECKS=26 \
             SETTINGS=27 REFRESH_REVOCATIONS=28 CLOSE_STRANDED=33 SNAT=35 THROTTLE=41 CONNECTIONS=45 \
-            ACTIVITY=46 RECOVERY_CLAIM=47 CHECKS_OF=48 TRACE=49 DROPPING_CHAIN=50 RELAY_NOTICE=51";
+            ACTIVITY=46 RECOVERY_CLAIM=47 CHECKS_OF=48 TRACE=49 DROPPING_CHAIN=50 RELAY=51";
         let current: Vec<String> = ALL.iter().map(|(name, number)| format!("{name}={number}")).collect();
         assert_eq!(current.join(" "), released);
         assert!(ALL.is_sorted_by(|a, b| a.1 < b.1), "the numbers must rise, so that none is used twice");

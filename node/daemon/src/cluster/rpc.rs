@@ -17,11 +17,16 @@ use futures_util::future::join_all;
 use prost::Message;
 use raft::state::NodeId;
 use raft::transport::{BoxFuture, LinkError, PeerRpcHandler, StallAllowance, TlsLinks};
+use tokio::sync::Semaphore;
 
 use crate::cluster::method::{self, Method};
+use crate::proto::RelayRequest;
 
 /// One more than the highest method number.
 const METHOD_SLOTS: usize = method::ALL[method::ALL.len() - 1].1 as usize + 1;
+
+/// The requests that a node relays at once. They take half of those that a link may have in flight, so that others still pass.
+const RELAYED_MAX: usize = 128;
 
 /// The encoded response to a request, once it arrives.
 pub type PendingResponse<'a> = BoxFuture<'a, Result<Vec<u8>, LinkError>>;
@@ -129,8 +134,7 @@ impl Rpc {
         request: &Q,
         timeout: Duration,
     ) -> Result<A, LinkError> {
-        let mut encoded = vec![method.number];
-        request.encode(&mut encoded).map_err(|error| LinkError::Failed(error.to_string()))?;
+        let encoded = encode(method, request);
         let answer = if self.me.load().as_deref() == Some(&to) {
             let answer = tokio::time::timeout(timeout, self.dispatch(to, encoded)).await;
             answer.map_err(|_| LinkError::TimedOut)?
@@ -141,6 +145,44 @@ impl Rpc {
         let no_response =
             || LinkError::Failed(format!("node {to} returned no valid response to the request"));
         A::decode(&answer.ok_or_else(no_response)?[..]).map_err(|_| no_response())
+    }
+
+    /// Like `call_all` for one node. If that does not respond, the `leader` passes the request on: it reaches every owner of a
+    /// segment. The handler then sees the leader as its caller.
+    pub async fn call_or_relay<Q: Message + Clone, A: Message + Default>(
+        &self,
+        to: NodeId,
+        leader: Option<NodeId>,
+        method: Method<Q, A>,
+        request: &Q,
+        timeout: Duration,
+    ) -> Option<A> {
+        if let Some(answer) = self.call_all([to], method, request.clone(), timeout).await.remove(&to) {
+            return Some(answer);
+        }
+        let leader = leader.filter(|&leader| leader != to && Some(leader) != self.node_id())?;
+        let relayed = RelayRequest {
+            to: to.0,
+            timeout_ms: timeout.as_millis() as u64,
+            request: encode(method, request),
+        };
+        let answer = self.call(leader, method::RELAY, &relayed, timeout).await.ok()?;
+        A::decode(answer.get(1..)?).ok()
+    }
+
+    /// Makes this node pass on the requests of `call_or_relay`.
+    pub fn serve_relay(&self) {
+        let (transport, permits) = (self.transport.clone(), Arc::new(Semaphore::new(RELAYED_MAX)));
+        self.register(method::RELAY, move |_, RelayRequest { to, timeout_ms, request }| {
+            let (transport, permit) = (transport.clone(), permits.clone().try_acquire_owned());
+            async move {
+                let Ok(_permit) = permit else { return Vec::new() };
+                transport
+                    .send(NodeId(to), request, Duration::from_millis(timeout_ms))
+                    .await
+                    .unwrap_or_default()
+            }
+        });
     }
 
     /// Sends each request to its node, concurrently, and returns the results in the same order. A call ends after
@@ -200,6 +242,12 @@ impl Rpc {
         let handler = self.handlers.get(usize::from(method))?.load_full()?;
         handler(from, request.to_vec()).await
     }
+}
+
+fn encode<Q: Message, A>(method: Method<Q, A>, request: &Q) -> Vec<u8> {
+    let mut encoded = request.encode_to_vec();
+    encoded.insert(0, method.number);
+    encoded
 }
 
 impl fmt::Debug for Rpc {
@@ -308,6 +356,27 @@ pub mod tests {
         let responses =
             local.call_all([2, 3].map(NodeId), method::APPLIED, 7, Duration::from_millis(1)).await;
         assert_eq!(Vec::from_iter(responses), [(NodeId(2), 7)]);
+    }
+
+    #[tokio::test]
+    async fn leader_relays_a_call_only_if_the_direct_link_fails() {
+        let (of_caller, of_leader) = (TestNetwork::default(), TestNetwork::default());
+        let (caller, leader, owner) =
+            (of_caller.connect(NodeId(1)), of_leader.connect(NodeId(2)), of_leader.connect(NodeId(3)));
+        of_caller.0.lock().extend([(NodeId(2), leader.handler()), (NodeId(3), owner.handler())]);
+        leader.serve_relay();
+        owner.register(method::APPLIED, |from: NodeId, factor: u64| async move { factor * from.0 });
+        let ask = async |leader: Option<u64>, factor: u64| {
+            let timeout = Duration::from_secs(3_600);
+            caller.call_or_relay(NodeId(3), leader.map(NodeId), method::APPLIED, &factor, timeout).await
+        };
+        assert_eq!(ask(Some(2), 10).await, Some(10));
+        of_caller.disconnect(NodeId(3));
+        assert_eq!(ask(Some(2), 10).await, Some(20));
+        assert_eq!(ask(Some(2), 0).await, Some(0), "an empty response is valid");
+        assert_eq!(ask(None, 10).await, None);
+        of_leader.disconnect(NodeId(3));
+        assert_eq!(ask(Some(2), 10).await, None);
     }
 
     #[tokio::test]

@@ -51,6 +51,7 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     let (me, mailboxes, stop) = (node.member_info(), node.mailboxes.clone(), node.stop.subscribe());
     let (cluster, clock) = (ctx.cluster.clone(), ctx.cluster_clock.clone());
     time_sync::register_handler(&ctx.rpc, clock.clone());
+    ctx.rpc.serve_relay();
     cluster.recovered(None).await.map_err(|error| {
         UserError::failed("Raft stopped before this node had caught up").why(error.to_string())
     })?;
@@ -123,7 +124,6 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     half_open_sync::register_handler(&ctx.rpc, ctx.migration_store.clone());
     accounting::register_handler(&ctx.rpc, ctx.migration_store.clone());
     notices::register_handler(&ctx, mailboxes.clone());
-    node.spawn("notice-relay", notices::relay(&ctx));
     crate::segment::activity::register_handler(&ctx.rpc, mailboxes.clone());
     if node.config.has_own_addresses() {
         own_addresses::register_handler(&ctx, mailboxes.clone());

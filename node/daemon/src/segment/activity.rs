@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use ipsec::types::{Segment, Spi};
-use raft::state::State;
 use tokio::sync::oneshot;
 
-use super::Message;
 use super::mailboxes::Mailboxes;
+use super::{Message, NodeContext};
 use crate::cluster::method;
 use crate::cluster::rpc::Rpc;
 use crate::proto::{ActivityRequest, ActivityResponse};
@@ -19,18 +18,17 @@ const ACTOR_TIMEOUT: Duration = Duration::from_millis(500);
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns a future for the milliseconds of silence of those IKE SAs whose owners answer in time.
-pub(super) fn query(
-    rpc: Rpc,
-    state: &State,
-    spis: &[Spi],
-) -> impl Future<Output = BTreeMap<Spi, u64>> + use<> {
+pub(super) fn query(context: &NodeContext, spis: &[Spi]) -> impl Future<Output = BTreeMap<Spi, u64>> + use<> {
+    let (rpc, state, leader) =
+        (context.rpc.clone(), context.cluster.state(), context.cluster.status().leader);
     let owner = |spi: &Spi| state.members().get(state.segment(spi.segment()).owner?.node);
     let owners = spis.iter().filter_map(owner).filter(|member| method::ACTIVITY.is_known_to(member));
     let nodes: BTreeSet<_> = owners.map(|member| member.id).collect();
     let request = ActivityRequest { spis: spis.iter().map(|spi| spi.0).collect() };
     async move {
-        let responses = rpc.call_all(nodes, method::ACTIVITY, request, RPC_TIMEOUT).await;
-        responses.into_values().flat_map(|it| it.silence_ms).map(|(spi, ms)| (Spi(spi), ms)).collect()
+        let ask = |node| rpc.call_or_relay(node, leader, method::ACTIVITY, &request, RPC_TIMEOUT);
+        let responses = join_all(nodes.into_iter().map(ask)).await.into_iter().flatten();
+        responses.flat_map(|it| it.silence_ms).map(|(spi, ms)| (Spi(spi), ms)).collect()
     }
 }
 

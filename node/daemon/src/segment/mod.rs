@@ -368,8 +368,7 @@ impl SegmentActor {
             Action::AwaitCrls(wait) => self.await_crls(wait),
             Action::QueryRadius(query) => self.query_radius(*query),
             Action::QuerySilence(SilenceQuery { spi, others }) => {
-                let silences =
-                    activity::query(self.context.rpc.clone(), &self.context.cluster.state(), &others);
+                let silences = activity::query(&self.context, &others);
                 self.commits.spawn_boxed(async move { Completion::Silence(spi, silences.await) });
             }
         }

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
 use ipsec::ike::{self, Notice, NoticeKind, TriggerPacket};
 use ipsec::policy::Gateway;
 use ipsec::record::{IkeRecord, Phase};
@@ -13,7 +12,6 @@ use ipsec::types::Spi;
 use node_observe::Event;
 use raft::state::State;
 use raft::transport::LinkError;
-use tokio::sync::mpsc;
 
 use super::mailboxes::Mailboxes;
 use super::view::sas_of;
@@ -25,8 +23,6 @@ use crate::proto::{NoticePacket, NoticeRequest, NoticeResponse};
 /// The time for which the handler waits for the result of an administrator's request.
 const RESULT_WAIT: Duration = Duration::from_secs(3);
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
-/// The notices that wait to be passed on, and those on their way.
-const RELAYED_MAX: usize = 256;
 
 /// Sends a notice to the owner of its segment, which may be this node.
 pub async fn send(rpc: &Rpc, state: &State, notice: Notice) -> Result<NoticeResponse, LinkError> {
@@ -36,40 +32,16 @@ pub async fn send(rpc: &Rpc, state: &State, notice: Notice) -> Result<NoticeResp
     rpc.call(owner.node, method::NOTICE, &encode(notice), RPC_TIMEOUT).await
 }
 
-/// Like `send`, in the background. If the link to the owner has failed, the leader passes the notice on: it reaches every owner.
+/// Like `send`, in the background, and also if the link to the owner has failed.
 pub(super) fn post(context: &NodeContext, notice: Notice) {
-    let (rpc, cluster, spi) = (context.rpc.clone(), context.cluster.clone(), notice.spi);
+    let (rpc, leader, spi) = (context.rpc.clone(), context.cluster.status().leader, notice.spi);
+    let Some(owner) = context.cluster.state().segment(notice.segment()).owner else { return };
     raft::task::spawn(async move {
-        let Err(error) = send(&rpc, &cluster.state(), notice.clone()).await else { return };
-        tracing::debug!(%spi, %error, "cannot send a notice about an IKE SA directly");
-        if let Some(leader) = cluster.status().leader
-            && let Err(error) = rpc.call(leader, method::RELAY_NOTICE, &encode(notice), RPC_TIMEOUT).await
+        if rpc.call_or_relay(owner.node, leader, method::NOTICE, &encode(notice), RPC_TIMEOUT).await.is_none()
         {
-            tracing::debug!(%spi, %error, "cannot send a notice about an IKE SA through the leader");
+            tracing::debug!(%spi, "cannot send a notice about an IKE SA");
         }
     });
-}
-
-/// Passes on the notices that other nodes cannot deliver.
-pub fn relay(context: &NodeContext) -> impl Future<Output = ()> + use<> {
-    let (sender, mut notices) = mpsc::channel(RELAYED_MAX);
-    context.rpc.register(method::RELAY_NOTICE, move |_, request: NoticeRequest| {
-        if decode(request).is_some_and(|notice| sender.try_send(notice).is_err()) {
-            tracing::debug!("cannot pass a notice on: too many are waiting");
-        }
-        std::future::ready(())
-    });
-    let (rpc, cluster) = (context.rpc.clone(), context.cluster.clone());
-    async move {
-        let (rpc, cluster) = (&rpc, &cluster);
-        let pass_on = move |notice: Notice| async move {
-            if let Err(error) = send(rpc, &cluster.state(), notice).await {
-                tracing::debug!(%error, "cannot pass a notice on");
-            }
-        };
-        stream::poll_fn(|cx| notices.poll_recv(cx)).for_each_concurrent(RELAYED_MAX, pass_on).await;
-        std::future::pending().await
-    }
 }
 
 pub fn register_handler(context: &NodeContext, mailboxes: Mailboxes) {
