@@ -20,6 +20,7 @@
 //! | `peers` | the peers, with their addresses and sessions |
 //! | `paths` | the choice among a peer's addresses |
 //! | `thread` | the event loop |
+//! | `heartbeat` | the interface to the failure detection |
 //! | `unknown` | the socket that takes floods |
 //! | `bundle` | the format of relayed packets: splitting, sealing and reassembly |
 //! | `offer` | which workers may send bundles to a peer |
@@ -28,6 +29,7 @@
 
 pub(crate) mod bundle;
 mod frame;
+mod heartbeat;
 mod offer;
 mod padded;
 mod paths;
@@ -48,6 +50,7 @@ use std::{fmt, io};
 
 use arc_swap::ArcSwap;
 pub use frame::{HEADROOM, Kind, OVERHEAD, Outgoing, Sealing, TAILROOM};
+pub use heartbeat::HeartbeatHandler;
 use node_io::{OpenError, Outside, Poller, UdpHandle, UdpSocket, Waker};
 pub use padded::LARGE_ROUNDS;
 use peers::Peer;
@@ -55,7 +58,7 @@ pub use peers::{KeySource, PeerPath, Session};
 use raft::state::NodeId;
 use relay::BundleSockets;
 use thread::Endpoint;
-pub use thread::{Frame, HeartbeatHandler, MeshLoop, Sink};
+pub use thread::{Frame, MeshLoop, Sink};
 use unknown::UnknownSessions;
 
 ipsec::labelled! {
