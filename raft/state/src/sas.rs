@@ -423,7 +423,11 @@ impl Sas {
         self.connections.update(spi.segment(), old, new);
         self.logins.update(old, new);
         self.by_session.update(spi, old.and_then(session_id), new.and_then(session_id));
-        self.by_session_user.update(spi, old.and_then(session_user), new.and_then(session_user));
+        // The key allocates, and nearly every write keeps the name.
+        let [old_name, new_name] = [old, new].map(|record| Some(&record?.session.as_ref()?.user));
+        if old_name != new_name {
+            self.by_session_user.update(spi, old.and_then(session_user), new.and_then(session_user));
+        }
         match (old.is_some_and(is_requesting), new.is_some_and(is_requesting)) {
             (false, true) => drop(self.requesting.insert(spi)),
             (true, false) => drop(self.requesting.remove(&spi)),
