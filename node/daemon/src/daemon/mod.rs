@@ -105,11 +105,15 @@ pub fn run(config: NodeConfig, observe: Observe, confinement: &Confinement) -> R
     let exit_helper = crash_detection::start_helper();
     let raft = runtime::build("raft", Some(runtime::RAFT_THREADS))?;
     let control = runtime::build(runtime::CONTROL, None)?;
-    match control.block_on(run_daemon(config.clone(), observe, RaftRuntime::of(&raft)))? {
+    let ended = control.block_on(run_daemon(config.clone(), observe, RaftRuntime::of(&raft)));
+    if !matches!(ended, Ok(ExitReason::LeftCluster | ExitReason::Restarting)) {
+        // The tasks remove their files, such as the control socket, when they are dropped.
+        runtime::shut_down([control, raft]);
+    }
+    match ended? {
         ExitReason::Stopped => Ok(()),
         ExitReason::HungUp => {
-            // The tasks remove their files, such as the control socket, when they are dropped.
-            drop((control, raft, exit_helper));
+            drop(exit_helper);
             node_observe::stderr::flush();
             hangup::end_process();
             Err(UserError::failed("stopped by SIGHUP"))

@@ -12,7 +12,7 @@ pub mod actor;
 pub mod notifications;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use node_api::error::{StartError, UserError};
@@ -25,6 +25,9 @@ pub const RAFT_THREADS: usize = 2;
 /// The name of the control runtime and of its threads.
 pub const CONTROL: &str = "control";
 
+/// No longer than the shortest `hang_ms`, or the hang detector would report the runtime that has stopped.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(800);
+
 /// Builds a runtime with `threads` worker threads, or one per CPU by default. The default is at least two, so that
 /// one long computation does not stop all other tasks.
 pub fn build(name: &str, threads: Option<usize>) -> Result<Runtime, UserError> {
@@ -36,6 +39,17 @@ pub fn build(name: &str, threads: Option<usize>) -> Result<Runtime, UserError> {
     built.map_err(|source| {
         StartError::Io { operation: format!("cannot start the runtime {name}"), source }.user_error()
     })
+}
+
+/// Drops the tasks of `runtimes`, and waits a limited time for their blocking calls, which never return on a stalled disk.
+pub fn shut_down(runtimes: [Runtime; 2]) {
+    let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+    for runtime in runtimes {
+        runtime.shutdown_timeout(deadline.saturating_duration_since(Instant::now()));
+    }
+    if Instant::now() >= deadline {
+        tracing::warn!("stopping without waiting for a blocked disk access or name lookup");
+    }
 }
 
 /// Returns the CPU time in milliseconds, by thread ID, of the threads of this name that run or wait for a CPU.
@@ -86,4 +100,22 @@ pub fn ticker(period: Duration) -> Interval {
     let mut ticker = tokio::time::interval(period);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticker
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[test]
+    fn shutdown_ends_although_a_blocking_call_does_not() {
+        let runtimes = ["first", "second"].map(|name| build(name, Some(1)).unwrap());
+        let ((started, has_started), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
+        let call = runtimes[0].spawn_blocking(move || started.send(()).map(|()| released.recv()));
+        has_started.recv().unwrap();
+        shut_down(runtimes);
+        assert!(!call.is_finished());
+        drop(release);
+    }
 }
