@@ -23,35 +23,48 @@ impl Gateway {
         }
         let first_of = |list: &[usize]| {
             let mut earlier = list.iter().copied().take(COMPARED_MAX).take_while(|&other| other < at);
-            earlier.find(|&other| self.connections[other].shadows(later))
+            earlier.find(|&other| self.shadows(&self.connections[other], later))
         };
         self.connections.get(lists.into_iter().filter_map(first_of).min()?)
+    }
+
+    fn shadows(&self, earlier: &Connection, later: &Connection) -> bool {
+        self.takes_peers(earlier, later)
+            && earlier.admits_identities_of(later)
+            && (self.matching != Matching::Best || earlier.names_as_closely_as(later))
+    }
+
+    /// Returns whether `later` loses a peer whose identity both admit, if `earlier` is tried first for that identity.
+    pub(super) fn takes_peers(&self, earlier: &Connection, later: &Connection) -> bool {
+        let (own, other) = (&earlier.criteria, &later.criteria);
+        let ranks_as_high = earlier.remote_address == later.remote_address
+            && own.preference >= other.preference
+            && earlier.local_id == later.local_id;
+        // A peer that declines EAP-TLS gets a connection with local passwords, even behind one with RADIUS.
+        let may_follow_tls = || {
+            let before = self.connections.iter().take(COMPARED_MAX).take_while(|it| it.name != earlier.name);
+            matches!((&earlier.remote_auth, &later.remote_auth), (Auth::Radius(_), Auth::Eap))
+                && before.map(|it| &it.remote_auth).any(|auth| matches!(auth, Auth::Tls(_)))
+        };
+        earlier.remote_address.covers(&later.remote_address)
+            && permits_all(&own.local_addresses, &other.local_addresses)
+            && (earlier.local_id == later.local_id || earlier.local_id == Identity::ANY)
+            && (self.matching != Matching::Best || ranks_as_high)
+            && earlier.accepts_credentials_of(later)
+            && is_subset(&later.ike, &earlier.ike)
+            // A CERTREQ can ask for the later connection's certificate if that is from another CA.
+            && later.credential().is_none_or(|theirs| {
+                earlier.credential().is_some_and(|ours| ours.ca_key_hashes == theirs.ca_key_hashes)
+            })
+            && !may_follow_tls()
     }
 }
 
 impl Connection {
-    fn shadows(&self, later: &Connection) -> bool {
-        let (own, other) = (&self.criteria, &later.criteria);
-        self.remote_address.covers(&later.remote_address)
-            && permits_all(&own.local_addresses, &other.local_addresses)
-            && (self.local_id == later.local_id || self.local_id == Identity::ANY)
-            && (own.matching != Matching::Best || self.ranks_as_high_as(later))
-            && self.accepts_credentials_of(later)
-            && self.admits_identities_of(later)
-            && is_subset(&later.ike, &self.ike)
-            // A CERTREQ can ask for the later connection's certificate if that is from another CA.
-            && later.credential().is_none_or(|theirs| {
-                self.credential().is_some_and(|ours| ours.ca_key_hashes == theirs.ca_key_hashes)
-            })
-    }
-
-    fn ranks_as_high_as(&self, later: &Connection) -> bool {
+    fn names_as_closely_as(&self, later: &Connection) -> bool {
         let is_unnamed = later.remote_id.only().is_some_and(|it| Matching::Best.is_any(it));
-        self.remote_address == later.remote_address
-            && self.criteria.preference >= later.criteria.preference
-            && self.local_id == later.local_id
-            && (is_subset(&later.remote_id.0, &self.remote_id.0)
-                || is_unnamed && self.remote_id.is_any(Matching::Best))
+        is_subset(&later.remote_id.0, &self.remote_id.0)
+            || is_unnamed && self.remote_id.is_any(Matching::Best)
     }
 
     fn accepts_credentials_of(&self, later: &Connection) -> bool {
@@ -62,7 +75,7 @@ impl Connection {
             (Auth::Radius(own), Auth::Radius(other)) if own.name == other.name => {
                 has_groups && is_subset(&later.pools, &self.pools)
             }
-            (Auth::Radius(_), Auth::Eap | Auth::Radius(_)) => true,
+            (Auth::Radius(_), Auth::Eap | Auth::Radius(_)) | (Auth::Tls(_), Auth::Radius(_)) => true,
             (Auth::Psk, Auth::Psk) | (Auth::Eap, Auth::Eap | Auth::Radius(_)) => has_groups,
             (Auth::Certificate(own), Auth::Certificate(other)) | (Auth::Tls(own), Auth::Tls(other)) => {
                 has_groups

@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::mem::discriminant;
 
 use super::{Peer, Rules};
 use crate::admission::is_covered;
@@ -81,35 +80,29 @@ impl Gateway {
         let has_password = user.is_some() || self.password(id).is_some();
         let has_key = user.is_none() && self.psk(id).is_some();
         let is_external = !(has_password || has_key || has_certificate);
-        let has_credential = |it: &&Connection| match it.remote_auth {
+        let has_credential = |it: &Connection| match it.remote_auth {
             Auth::Eap => has_password,
             Auth::Psk => has_key,
-            Auth::Certificate(_) | Auth::Tls(_) => (has_certificate || is_external) && it.admits_type(id),
+            Auth::Certificate(_) | Auth::Tls(_) => has_certificate || is_external,
             Auth::Radius(_) => is_external,
         };
+        let has_type = |it: &&Connection| it.remote_auth.trust_store().is_none() || it.admits_type(id);
         let mut admitting: Vec<&Connection> =
-            self.connections.iter().filter(has_credential).filter(|it| it.admits(id)).collect();
+            self.connections.iter().filter(has_type).filter(|it| it.admits(id)).collect();
         if self.matching == Matching::Best {
             admitting.sort_by_key(|it| Reverse(it.remote_id.rank(self.matching, id)));
         }
-        let mut logins: Vec<(&Connection, Peer<'a>)> = Vec::new();
+        let mut selectable: Vec<&Connection> = Vec::new();
         for connection in admitting {
-            if !logins.iter().any(|(earlier, _)| takes_peers_of(earlier, connection)) {
-                let groups = user.into_iter().flat_map(|it| &it.groups).map(String::as_str).collect();
-                let is_certified = connection.remote_auth.trust_store().is_some();
-                logins.push((connection, Peer { id: Some(id), is_certified, groups }));
+            if !selectable.iter().any(|earlier| self.takes_peers(earlier, connection)) {
+                selectable.push(connection);
             }
         }
-        logins
+        let peer = |connection: &Connection| Peer {
+            id: Some(id),
+            is_certified: connection.remote_auth.trust_store().is_some(),
+            groups: user.into_iter().flat_map(|it| &it.groups).map(String::as_str).collect(),
+        };
+        selectable.into_iter().filter(|it| has_credential(it)).map(|it| (it, peer(it))).collect()
     }
-}
-
-/// Returns true if only the order decides between two connections that admit the same identity.
-fn takes_peers_of(earlier: &Connection, later: &Connection) -> bool {
-    let [first, second] = [earlier, later].map(|it| {
-        let authorities = it.remote_auth.trust_store().map(|store| store.certificates());
-        let criteria = (&it.criteria.groups, &it.criteria.local_addresses, it.criteria.preference);
-        (discriminant(&it.remote_auth), authorities, criteria, &it.local_id, &it.remote_address, &it.ike)
-    });
-    first == second
 }

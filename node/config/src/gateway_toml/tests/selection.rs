@@ -219,3 +219,32 @@ fn only_completely_shadowed_connections_draw_a_warning() {
         assert_eq!((compile(&source, 1).is_ok(), warns), (true, expected), "{text}{messages:?}");
     }
 }
+
+#[test]
+fn check_and_access_follow_the_order_of_eap_methods() {
+    // The methods, the shadowed connections, and those on which a name without a local password could log in.
+    for (methods, shadowed, usable) in [
+        ("tls radius mschapv2", &["radius"][..], &["tls"][..]),
+        ("radius mschapv2", &["mschapv2"], &["radius"]),
+        ("mschapv2 radius", &["radius"], &[]),
+        ("mschapv2 tls", &[], &["tls"]),
+    ] {
+        let connection = |method| {
+            format!(
+                "[connections.{method}]\nlocal = {{ auth = 'cert', cert = 'gw.pem', key = 'gw.key' }}\n\
+                 remote.auth = 'eap-{method}'\nchildren.net = {{ local_ts = '10.10.0.0/24', remote_ts = '10.20.0.0/24' }}\n"
+            )
+        };
+        let text = format!(
+            "version = 1\nauthorities.a.file = 'corp-ca.pem'\n\
+             radius.a = {{ servers = '10.0.0.1', secret.file = 'corp.secret' }}\n{}",
+            String::from_iter(methods.split(' ').map(connection))
+        );
+        let gateway = compile(&with_all_files(&text).with_dialect(Dialect::V3), 1).unwrap();
+        let found = gateway.connections.iter().enumerate().filter(|(at, _)| gateway.shadowing(*at).is_some());
+        assert_eq!(Vec::from_iter(found.map(|(_, it)| &it.name[..])), shadowed, "{methods}");
+        let anna = ipsec::policy::Identity::parse("anna@corp.org");
+        let logins = gateway.logins(&anna, None, false);
+        assert_eq!(Vec::from_iter(logins.iter().map(|(it, _)| &it.name[..])), usable, "{methods}");
+    }
+}
