@@ -170,8 +170,9 @@ impl Daemon {
             return Ok(is_committed);
         };
         match propose_idempotent(&cluster, Command::Audit(record.clone())).await {
-            Err(error) if error.exit == Exit::TimedOut => {
+            Err(error) if matches!(error.exit, Exit::TimedOut | Exit::NoQuorum) => {
                 Err(UserError::no_quorum("no response from a majority; nothing was changed")
+                    .why("the command runs only once its record in the audit trail is committed")
                     .hint("pontoon status"))
             }
             result => result.map(|_| true),
