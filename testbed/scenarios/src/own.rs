@@ -172,6 +172,8 @@ fn deadline(env: &TestEnv) -> Result {
     fixture.ping()?;
     let status = fixture.cluster.node(dialled).cli_ok(&["status"])?;
     ensure!(status.contains("draining"), "a peer is back at the node's address, but:\n{status}");
+    let waited = fixture.cluster.node(dialled).cli(&["wait", "--for", "drained", "--timeout", "1s"])?;
+    ensure!(waited.code == Some(TIMED_OUT), "`wait` exits with {:?} beside that peer", waited.code);
     fixture.cluster.check_source_addresses()
 }
 

@@ -10,6 +10,8 @@ scenarios! {
     "workers::shared_mac" => |env| moves(env, "shared-mac"),
     /// relayed packets are not fragmented, and pass a firewall that admits one source port
     "workers::relay" => relay,
+    /// packets that the kernel drops before a worker reads them are counted
+    "workers::tun_overflow" => tun_overflow,
 }
 
 const WORKERS: &[usize] = &[1, 4, 3];
@@ -76,4 +78,23 @@ fn relay(env: &TestEnv) -> Result {
                  add rule inet site input udp dport 7400 udp sport != 7400 drop";
     cluster.machine(owner).run("nft", &[rules])?;
     transfer().map(drop)
+}
+
+fn tun_overflow(env: &TestEnv) -> Result {
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec { nodes: 1, ..ClusterSpec::relaxed() })?;
+    let (inner, edge) = (fixture.inner()?, fixture.owner()?);
+    let socket = fixture.cluster.server.within(|| std::net::UdpSocket::bind((SERVER, 0)))??;
+    fixture.ping()?;
+    fixture.cluster.pause(edge)?;
+    wait_eq(TIMEOUT, "the device has dropped packets", true, || {
+        (0..1_000).try_for_each(|_| socket.send_to(&[0], (inner, 9)).map(drop))?;
+        Ok(fixture.cluster.machine(edge).tx_dropped("pontoon0")? > 0)
+    })?;
+    fixture.cluster.resume(edge)?;
+    eventually(TIMEOUT, || {
+        let dropped = fixture.cluster.machine(edge).tx_dropped("pontoon0")?;
+        let counted = fixture.cluster.node(edge).metric("pontoon_queue_dropped_total", "queue=\"tun\"")?;
+        ensure!(counted == dropped as f64, "{counted} of {dropped} drops are counted");
+        Ok(())
+    })
 }
