@@ -29,38 +29,73 @@ impl Gateway {
     }
 
     fn shadows(&self, earlier: &Connection, later: &Connection) -> bool {
-        self.takes_peers(earlier, later)
+        // The names that each of the others admits are not compared.
+        self.takes_peers(earlier, later, self.connections.iter())
             && earlier.admits_identities_of(later)
             && (self.matching != Matching::Best || earlier.names_as_closely_as(later))
     }
 
     /// Returns whether `later` loses a peer whose identity both admit, if `earlier` is tried first for that identity.
-    pub(super) fn takes_peers(&self, earlier: &Connection, later: &Connection) -> bool {
+    /// `others` has the connections that may be tried before both.
+    pub(super) fn takes_peers<'a>(
+        &self,
+        earlier: &Connection,
+        later: &Connection,
+        others: impl Iterator<Item = &'a Connection>,
+    ) -> bool {
         let (own, other) = (&earlier.criteria, &later.criteria);
-        let ranks_as_high = earlier.remote_address == later.remote_address
-            && own.preference >= other.preference
-            && earlier.local_id == later.local_id;
-        // A peer that declines EAP-TLS gets a connection with local passwords, even behind one with RADIUS.
-        let may_follow_tls = || {
-            let before = self.connections.iter().take(COMPARED_MAX).take_while(|it| it.name != earlier.name);
-            matches!((&earlier.remote_auth, &later.remote_auth), (Auth::Radius(_), Auth::Eap))
-                && before.map(|it| &it.remote_auth).any(|auth| matches!(auth, Auth::Tls(_)))
+        let ranks_as_high = || {
+            earlier.remote_address == later.remote_address
+                && own.preference >= other.preference
+                && earlier.local_id == later.local_id
+                // With EAP, the rank is that of the IKE identity, which the peer chooses apart from its name.
+                && (!later.remote_auth.is_eap() || earlier.names_as_closely_as(later))
+        };
+        // The first connection for an EAP name decides who verifies it. The login can go on to any with the same verifier.
+        let takes_credentials = || match (earlier.verifier(), later.verifier()) {
+            (Some(first), Some(second)) if first != second => match second {
+                Verifier::Gateway => !later.may_share_verifier(others),
+                // The server may return another name than the one for which it was chosen.
+                Verifier::Radius(_) => !later.may_share_verifier(self.connections.iter()),
+            },
+            _ => earlier.accepts_credentials_of(later),
         };
         earlier.remote_address.covers(&later.remote_address)
             && permits_all(&own.local_addresses, &other.local_addresses)
             && (earlier.local_id == later.local_id || earlier.local_id == Identity::ANY)
-            && (self.matching != Matching::Best || ranks_as_high)
-            && earlier.accepts_credentials_of(later)
+            && (self.matching != Matching::Best || ranks_as_high())
+            && (earlier.ppk.id == later.ppk.id || earlier.ppk.id.0 == "*")
+            && (later.ppk.required || !earlier.ppk.required)
             && is_subset(&later.ike, &earlier.ike)
             // A CERTREQ can ask for the later connection's certificate if that is from another CA.
             && later.credential().is_none_or(|theirs| {
                 earlier.credential().is_some_and(|ours| ours.ca_key_hashes == theirs.ca_key_hashes)
             })
-            && !may_follow_tls()
+            && takes_credentials()
     }
 }
 
+/// The party that checks the credentials of an EAP login.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verifier<'a> {
+    Gateway,
+    Radius(&'a str),
+}
+
 impl Connection {
+    fn verifier(&self) -> Option<Verifier<'_>> {
+        match &self.remote_auth {
+            Auth::Eap | Auth::Tls(_) => Some(Verifier::Gateway),
+            Auth::Radius(servers) => Some(Verifier::Radius(&servers.name)),
+            Auth::Psk | Auth::Certificate(_) => None,
+        }
+    }
+
+    fn may_share_verifier<'a>(&self, others: impl Iterator<Item = &'a Connection>) -> bool {
+        let shares = |it: &Connection| it.name != self.name && it.verifier() == self.verifier();
+        others.enumerate().any(|(count, it)| count == COMPARED_MAX || shares(it))
+    }
+
     fn names_as_closely_as(&self, later: &Connection) -> bool {
         let is_unnamed = later.remote_id.only().is_some_and(|it| Matching::Best.is_any(it));
         is_subset(&later.remote_id.0, &self.remote_id.0)
@@ -69,24 +104,17 @@ impl Connection {
 
     fn accepts_credentials_of(&self, later: &Connection) -> bool {
         let has_groups = permits_all(&self.criteria.groups, &later.criteria.groups);
-        let has_method = match (&self.remote_auth, &later.remote_auth) {
-            // The first connection for a name decides who checks its password. A server's groups and pools can then select
-            // only among the connections of that server.
-            (Auth::Radius(own), Auth::Radius(other)) if own.name == other.name => {
-                has_groups && is_subset(&later.pools, &self.pools)
-            }
-            (Auth::Radius(_), Auth::Eap | Auth::Radius(_)) | (Auth::Tls(_), Auth::Radius(_)) => true,
-            (Auth::Psk, Auth::Psk) | (Auth::Eap, Auth::Eap | Auth::Radius(_)) => has_groups,
+        match (&self.remote_auth, &later.remote_auth) {
+            // The server's groups and pools select among its connections.
+            (Auth::Radius(_), Auth::Radius(_)) => has_groups && is_subset(&later.pools, &self.pools),
+            (Auth::Psk, Auth::Psk) | (Auth::Eap, Auth::Eap) => has_groups,
             (Auth::Certificate(own), Auth::Certificate(other)) | (Auth::Tls(own), Auth::Tls(other)) => {
                 has_groups
                     && own.covers(other)
                     && (!own.binds_raw_keys() || self.remote_id == later.remote_id)
             }
             _ => false,
-        };
-        has_method
-            && (self.ppk.id == later.ppk.id || self.ppk.id.0 == "*")
-            && (later.ppk.required || !self.ppk.required)
+        }
     }
 
     fn admits_identities_of(&self, later: &Connection) -> bool {

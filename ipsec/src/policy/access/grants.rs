@@ -80,29 +80,36 @@ impl Gateway {
         let has_password = user.is_some() || self.password(id).is_some();
         let has_key = user.is_none() && self.psk(id).is_some();
         let is_external = !(has_password || has_key || has_certificate);
-        let has_credential = |it: &Connection| match it.remote_auth {
-            Auth::Eap => has_password,
-            Auth::Psk => has_key,
-            Auth::Certificate(_) | Auth::Tls(_) => has_certificate || is_external,
-            Auth::Radius(_) => is_external,
-        };
-        let has_type = |it: &&Connection| it.remote_auth.trust_store().is_none() || it.admits_type(id);
-        let mut admitting: Vec<&Connection> =
-            self.connections.iter().filter(has_type).filter(|it| it.admits(id)).collect();
+        let mut admitting: Vec<&Connection> = self.connections.iter().filter(|it| it.admits(id)).collect();
+        let has_type = |it: &Connection| it.remote_auth.trust_store().is_none() || it.admits_type(id);
+        admitting.retain(|it| it.remote_auth.is_eap() || has_type(it));
         if self.matching == Matching::Best {
             admitting.sort_by_key(|it| Reverse(it.remote_id.rank(self.matching, id)));
         }
         let mut selectable: Vec<&Connection> = Vec::new();
-        for connection in admitting {
-            if !selectable.iter().any(|earlier| self.takes_peers(earlier, connection)) {
-                selectable.push(connection);
+        for &later in &admitting {
+            let takes_peers = |(at, earlier): (usize, &&Connection)| {
+                // With `Best`, the peer's address and IKE identity can put any connection first.
+                let others = if self.matching == Matching::Best { &admitting[..] } else { &selectable[..at] };
+                self.takes_peers(earlier, later, others.iter().copied())
+            };
+            if !selectable.iter().enumerate().any(takes_peers) {
+                selectable.push(later);
             }
         }
+        // A local password does not keep a name from RADIUS, if that comes first.
+        let first_eap = selectable.iter().find(|it| it.remote_auth.is_eap()).map(|it| &it.name);
+        let has_credential = |it: &Connection| match it.remote_auth {
+            Auth::Eap => has_password,
+            Auth::Psk => has_key,
+            Auth::Certificate(_) | Auth::Tls(_) => (has_certificate || is_external) && has_type(it),
+            Auth::Radius(_) => is_external || has_password && first_eap == Some(&it.name),
+        };
         let peer = |connection: &Connection| Peer {
             id: Some(id),
             is_certified: connection.remote_auth.trust_store().is_some(),
             groups: user.into_iter().flat_map(|it| &it.groups).map(String::as_str).collect(),
         };
-        selectable.into_iter().filter(|it| has_credential(it)).map(|it| (it, peer(it))).collect()
+        selectable.iter().copied().filter(|it| has_credential(it)).map(|it| (it, peer(it))).collect()
     }
 }

@@ -222,29 +222,47 @@ fn only_completely_shadowed_connections_draw_a_warning() {
 
 #[test]
 fn check_and_access_follow_the_order_of_eap_methods() {
-    // The methods, the shadowed connections, and those on which a name without a local password could log in.
-    for (methods, shadowed, usable) in [
-        ("tls radius mschapv2", &["radius"][..], &["tls"][..]),
-        ("radius mschapv2", &["mschapv2"], &["radius"]),
-        ("mschapv2 radius", &["radius"], &[]),
-        ("mschapv2 tls", &[], &["tls"]),
-    ] {
-        let connection = |method| {
-            format!(
-                "[connections.{method}]\nlocal = {{ auth = 'cert', cert = 'gw.pem', key = 'gw.key' }}\n\
-                 remote.auth = 'eap-{method}'\nchildren.net = {{ local_ts = '10.10.0.0/24', remote_ts = '10.20.0.0/24' }}\n"
-            )
+    let connection = |name: &str| {
+        let (method, keys) = match name {
+            "local" => ("mschapv2", ""),
+            "phones" => ("mschapv2", "remote.id = 'phone.corp.org'"),
+            "bob" => ("tls", "remote.id = 'bob@corp.org'"),
+            "preferred" => ("tls", "preference = 1"),
+            "staff" => ("radius", "remote.id = '*@corp.org'"),
+            "corp" => ("tls", "remote.id = '*@corp.org'"),
+            method => (method, ""),
         };
+        format!(
+            "[connections.{name}]\nlocal = {{ auth = 'cert', cert = 'gw.pem', key = 'gw.key' }}\n{keys}\n\
+             remote.auth = 'eap-{method}'\nchildren.net = {{ local_ts = '10.10.0.0/24', remote_ts = '10.20.0.0/24' }}\n"
+        )
+    };
+    // The selection, the connections, the shadowed ones, and those for a name with and without a local password.
+    for (selection, names, shadowed, with_password, without) in [
+        ("first", "tls radius local", "radius", "local", "tls"),
+        ("first", "radius local", "local", "radius", "radius"),
+        ("first", "radius tls", "tls", "radius", "radius"),
+        ("first", "local radius", "radius", "local", ""),
+        ("first", "local tls", "", "local", "tls"),
+        ("first", "bob radius local", "", "radius", "radius"),
+        ("first", "corp staff radius", "", "", "corp staff"),
+        ("best", "radius local preferred", "", "radius local", "radius preferred"),
+        ("best", "local phones", "", "local phones", ""),
+    ] {
         let text = format!(
-            "version = 1\nauthorities.a.file = 'corp-ca.pem'\n\
+            "version = 1\nselection = '{selection}'\nauthorities.a.file = 'corp-ca.pem'\n\
+             secrets.anna = {{ ids = 'anna@corp.org', eap.file = 'corp.secret' }}\n\
              radius.a = {{ servers = '10.0.0.1', secret.file = 'corp.secret' }}\n{}",
-            String::from_iter(methods.split(' ').map(connection))
+            String::from_iter(names.split(' ').map(connection))
         );
         let gateway = compile(&with_all_files(&text).with_dialect(Dialect::V3), 1).unwrap();
         let found = gateway.connections.iter().enumerate().filter(|(at, _)| gateway.shadowing(*at).is_some());
-        assert_eq!(Vec::from_iter(found.map(|(_, it)| &it.name[..])), shadowed, "{methods}");
-        let anna = ipsec::policy::Identity::parse("anna@corp.org");
-        let logins = gateway.logins(&anna, None, false);
-        assert_eq!(Vec::from_iter(logins.iter().map(|(it, _)| &it.name[..])), usable, "{methods}");
+        assert_eq!(Vec::from_iter(found.map(|(_, it)| &it.name[..])).join(" "), shadowed, "{names}");
+        for (user, expected) in [("anna@corp.org", with_password), ("carl@corp.org", without)] {
+            let id = ipsec::policy::Identity::parse(user);
+            let logins = gateway.logins(&id, None, false);
+            let usable = Vec::from_iter(logins.iter().map(|(it, _)| &it.name[..]));
+            assert_eq!(usable.join(" "), expected, "{user} with {names}");
+        }
     }
 }
