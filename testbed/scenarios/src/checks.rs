@@ -21,6 +21,8 @@ scenarios! {
     "checks::join_with_dead_port" => join_with_dead_port,
     /// two nodes that join on the same wrong VLAN, where they reach each other, are both evacuated
     "checks::join_on_wrong_vlan" => join_on_wrong_vlan,
+    /// a founder whose inside port has never worked warns of it, and the later nodes do not
+    "checks::miswired_founder" => miswired_founder,
     /// a node with a dead port whose planned move stalls is fenced
     "checks::stalled_move" => stalled_move,
 }
@@ -203,6 +205,19 @@ fn join_on_wrong_vlan(env: &TestEnv) -> Result {
     later.into_iter().try_for_each(|edge| cluster.wait_evacuated(edge))?;
     cluster.fabric.heal()?;
     cluster.wait_balanced()
+}
+
+fn miswired_founder(env: &TestEnv) -> Result {
+    let mut cluster = Cluster::build(env, ClusterSpec::relaxed())?;
+    let founder = Edge::named("edge-1")?;
+    DeadPort(Net::Inside).inject(&cluster, founder)?;
+    cluster.form(3, &Gateway::default().toml())?;
+    cluster.node(founder).wait_health("check-failed", Some("inside: no reply has ever arrived"), TIMEOUT)?;
+    for edge in cluster.others(founder) {
+        ensure!(!cluster.node(edge).health()?.contains_key("check-failed"), "{edge} reports a failed check");
+    }
+    DeadPort(Net::Inside).repair(&cluster, founder)?;
+    cluster.node(founder).wait_cleared("check-failed")
 }
 
 /// Checks that the running process of `edge` has never been given a segment.

@@ -1,6 +1,6 @@
 //! Selects and runs the checks of one side: other nodes, next hops, monitored addresses and routes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use raft::state::NodeId;
@@ -16,6 +16,8 @@ const ROUTE_ROUNDS: u32 = 10;
 const FORGET_ROUNDS: u32 = 3_000;
 /// Above this many remembered addresses, or routes, those that are no longer present are forgotten.
 const REMEMBERED_MAX: usize = 256;
+/// Comparisons in a row that must find a side without any reply. The nodes do not begin to probe at the same time.
+const SUSPECT_COMPARISONS: u64 = 5;
 
 #[derive(Debug, Default)]
 pub struct Side {
@@ -23,6 +25,8 @@ pub struct Side {
     pub probes: Probes,
     /// The rounds for which each route has been missing.
     missing: BTreeMap<String, u32>,
+    /// The number of consecutive calls of `suspect` with a finding, and the last one.
+    suspicion: Option<(u64, BTreeSet<IpAddr>)>,
 }
 
 impl Side {
@@ -75,12 +79,32 @@ impl Side {
         self.probes.is_unproven() && self.probes.targets.keys().any(|ip| self.link.is_on_link(*ip))
     }
 
-    /// Lets the check of a neighbour fail although it has never succeeded here, if it is among the `passed` checks of others.
-    pub fn expect_replies<'r>(&mut self, passed: impl Iterator<Item = &'r CheckResult>) {
-        let addresses = passed.filter_map(|it| it.target.parse().ok()).filter(|ip| self.link.is_on_link(*ip));
-        for ip in addresses {
+    /// Returns the neighbours that have never answered here, among the `passed` checks of others.
+    pub fn never_reached<'r>(&self, passed: impl Iterator<Item = &'r CheckResult>) -> BTreeSet<IpAddr> {
+        let is_silent = |ip: &IpAddr| self.probes.targets.get(ip).is_some_and(|it| it.proven.is_none());
+        passed
+            .filter_map(|it| it.target.parse().ok())
+            .filter(|ip| self.link.is_on_link(*ip) && is_silent(ip))
+            .collect()
+    }
+
+    /// Lets the checks of these neighbours fail although they have never succeeded here.
+    pub fn expect_replies(&mut self, neighbours: BTreeSet<IpAddr>) {
+        for ip in neighbours {
             self.probes.targets.entry(ip).and_modify(|target| target.answers_others = true);
         }
+    }
+
+    /// Notes the `neighbours` that answer only other gateways, if nothing has ever answered on this side.
+    pub fn suspect(&mut self, neighbours: BTreeSet<IpAddr>) {
+        let is_suspect = !neighbours.is_empty() && self.probes.targets.values().all(|it| it.proven.is_none());
+        self.suspicion = is_suspect.then(|| (self.suspicion.as_ref().map_or(1, |it| it.0 + 1), neighbours));
+    }
+
+    /// Returns those neighbours once the suspicion has lasted.
+    pub fn unreached(&self) -> Option<&BTreeSet<IpAddr>> {
+        let (comparisons, neighbours) = self.suspicion.as_ref().filter(|_| self.needs_comparison())?;
+        (*comparisons >= SUSPECT_COMPARISONS).then_some(neighbours)
     }
 
     /// Compares the routes with those that the side has had.

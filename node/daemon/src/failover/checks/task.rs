@@ -28,6 +28,8 @@ use crate::failover::placement::{self, LeaderView};
 use crate::failover::takeover::serves;
 use crate::proto::{CheckKind, CheckOutcome, CheckReport, CheckResult};
 
+const SIDES: [&str; 2] = ["outside", "inside"];
+
 /// The length of a round, unless the lease is longer.
 const ROUND_MIN: Duration = Duration::from_millis(200);
 /// A reply that takes longer has waited in a queue.
@@ -174,23 +176,29 @@ impl Checks {
             tokio::time::sleep(PROMPT).await;
             self.sides.iter_mut().for_each(|side| side.probes.read_prompt_replies());
         }
-        let problems: Vec<String> =
+        let mut problems: Vec<String> =
             own.iter().filter_map(|result| describe(result, &state, &*self.network)).collect();
         let must_compare = !problems.is_empty() || self.is_held();
-        let is_unproven =
-            (self.has_just_joined || self.is_held()) && self.sides.iter().any(Side::needs_comparison);
-        let is_due = |node| {
-            (is_unproven || !self.addresses.contains_key(node)) && self.round.is_multiple_of(ADDRESS_ROUNDS)
-        };
+        let is_unproven = self.sides.iter().any(Side::needs_comparison);
+        let is_address_round = self.round.is_multiple_of(ADDRESS_ROUNDS);
+        let is_due = |node| is_address_round && (is_unproven || !self.addresses.contains_key(node));
         let distant = if must_compare { self.behind_witness(&state) } else { Vec::new() };
         let direct = others.iter().filter(|it| distant.iter().all(|(node, _)| node.id != it.id));
         let direct = direct.filter(|it| must_compare || is_due(&it.id)).map(|it| (*it, None));
         let asked: Vec<_> = direct.chain(distant.iter().map(|(node, via)| (*node, Some(*via)))).collect();
         let mut results = self.gather(&asked).await;
+        let must_prove = self.has_just_joined || self.is_held();
         for (at, side) in (0..).zip(&mut self.sides).filter(|_| is_unproven) {
+            let has_passed = |it: &&CheckResult| it.side == at && it.outcome().has_passed();
             // Later members may share a wrong network, and must not outvote the node that was there first.
-            let of_earlier = results.0.range(..me).flat_map(|(_, all)| all);
-            side.expect_replies(of_earlier.filter(|it| it.side == at && it.outcome().has_passed()));
+            if must_prove {
+                let of_earlier = results.0.range(..me).flat_map(|(_, all)| all);
+                side.expect_replies(side.never_reached(of_earlier.filter(has_passed)));
+            }
+            // They are enough for a warning.
+            if is_address_round {
+                side.suspect(side.never_reached(results.0.values().flatten().filter(has_passed)));
+            }
         }
         results.0.insert(me, own);
         let can_compare = self.ctx.cluster.is_started() && !self.ctx.monitor.is_isolated();
@@ -199,6 +207,9 @@ impl Checks {
             self.decide(&results, &others, distant.collect());
         } else if self.is_held() {
             self.fail();
+        }
+        if problems.is_empty() {
+            problems.extend(self.sides.iter().zip(SIDES).filter_map(describe_unreached));
         }
         self.publish(problems);
     }
@@ -312,10 +323,18 @@ impl Checks {
     }
 }
 
+fn describe_unreached((side, name): (&Side, &str)) -> Option<String> {
+    let addresses = Vec::from_iter(side.unreached()?.iter().map(IpAddr::to_string)).join(", ");
+    Some(format!(
+        "{name}: no reply has ever arrived, although other gateways reach {addresses}: \
+         this port or theirs is miswired, or this node's pings are filtered"
+    ))
+}
+
 /// Describes a problem. A node that is cut off explains the failed checks towards it, and raises its own alarm.
 fn describe(result: &CheckResult, state: &State, network: &dyn Network) -> Option<String> {
     let address = result.is_problem().then_some(&result.target)?;
-    let side = if result.side == 0 { "outside" } else { "inside" };
+    let side = SIDES.get(result.side as usize)?;
     let target = match result.kind() {
         CheckKind::Node => {
             format!("{} ({address})", state.members().get(NodeId(result.node)).filter(|it| !it.cut_off)?.name)
