@@ -145,9 +145,9 @@ impl History {
     pub async fn flush(&self) {
         let Some(Channels { observe, .. }) = self.0.get() else { return };
         let backlog = || observe.metrics().history_backlog.get();
-        // A batch precedes each urgent job, without a pause.
+        // A batch precedes each urgent job, without a pause, and updates the gauge.
         let write_batch = || self.run(Priority::Urgent, true, |_| Ok(()));
-        let write_all = async { while backlog() > 0 && write_batch().await.is_some() {} };
+        let write_all = async { while write_batch().await.is_some() && backlog() > 0 {} };
         if timeout(BACKLOG_TIMEOUT, write_all).await.is_err() {
             tracing::warn!(updates = backlog(), "the backlog of the session history was not written in time");
         }

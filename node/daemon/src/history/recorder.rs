@@ -86,6 +86,15 @@ pub(super) struct Queues {
     pub outbox: mpsc::Sender<SessionRecord>,
 }
 
+/// The oldest counts in their queue. They wait only for the entries that were queued before them, because the log can
+/// supply lost entries again, but no counts.
+#[derive(Default)]
+struct DueCounts {
+    counts: usize,
+    /// The value of `taken` from which their sessions are in the store.
+    after_entries: usize,
+}
+
 pub(super) struct Recorder {
     setup: Setup,
     queues: Queues,
@@ -106,6 +115,7 @@ pub(super) struct Recorder {
     paused_until: Option<Instant>,
     /// The number of entries that have been taken from the journal.
     taken: usize,
+    due: DueCounts,
     copies_announced: u64,
 }
 
@@ -127,6 +137,7 @@ impl Recorder {
             wake_at: Some(Instant::now()),
             paused_until: None,
             taken: 0,
+            due: DueCounts::default(),
             copies_announced: 0,
         }
     }
@@ -227,19 +238,25 @@ impl Recorder {
 
     /// Fills the batch from the queues. Returns whether more is waiting.
     fn collect(&mut self, batch_max: usize) -> bool {
-        // A count is queued after the transition that created its session, so the journal must be read first.
-        let (counts, journal) = (self.queues.counts.len().min(batch_max), &mut self.setup.journal.entries);
+        let (journal, counts) = (&mut self.setup.journal.entries, &mut self.queues.counts);
+        // A count is queued after the transition that created its session, so the counts must be looked at first.
+        if self.due.counts == 0 {
+            let counts = self.counts.len() + counts.len();
+            self.due = DueCounts { counts, after_entries: self.taken + self.entries.len() + journal.len() };
+        }
         self.entries.extend(std::iter::from_fn(|| journal.try_recv().ok()).take(batch_max));
         self.taken += self.entries.len();
-        let is_behind = self.entries.len() >= batch_max && !journal.is_empty();
-        if !is_behind {
-            self.counts.extend(std::iter::from_fn(|| self.queues.counts.try_recv().ok()).take(counts));
+        if self.taken >= self.due.after_entries {
+            let wanted = self.due.counts.saturating_sub(self.counts.len()).min(batch_max);
+            self.counts.extend(std::iter::from_fn(|| counts.try_recv().ok()).take(wanted));
         }
-        self.setup.observe.metrics().history_backlog.set((journal.len() + self.queues.counts.len()) as i64);
+        self.due.counts = self.due.counts.saturating_sub(self.counts.len());
+        let is_behind = self.entries.len() >= batch_max && !journal.is_empty();
+        self.setup.observe.metrics().history_backlog.set((journal.len() + counts.len()) as i64);
         if let Some(store) = &mut self.store {
             store.behind_at = is_behind.then(|| self.setup.clock.utc());
         }
-        is_behind || counts == batch_max
+        is_behind || self.due.counts > 0
     }
 
     fn record(&mut self, has_backlog: bool) -> StoreResult<()> {

@@ -482,9 +482,39 @@ async fn stop_writes_the_whole_backlog() {
     let running = Running::start(dir.path());
     let entries = (1..=2_000).flat_map(|n| session(n, "anna", n, n + 1));
     entries.for_each(|entry| running.journal.try_send(entry).unwrap());
-    until(|| running.observe.metrics().history_backlog.get() > 0).await;
     running.history.flush().await;
     assert_eq!(running.journal.capacity(), running.journal.max_capacity());
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn counts_are_written_although_the_journal_never_empties() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::start(dir.path());
+    let add_sessions = |journal: &mpsc::Sender<JournalEntry>, spis: std::ops::RangeInclusive<u64>| {
+        spis.flat_map(|n| session(n, "anna", n, n + 1)).for_each(|entry| journal.try_send(entry).unwrap());
+    };
+    // Jobs run between batches, so each of these leaves more entries than the next batch takes.
+    let (journal, history) = (running.journal.clone(), running.history.clone());
+    let first = move |_: &mut Store| {
+        add_sessions(&journal, 1..=600);
+        let bytes = SessionBytes { epoch: 1, bytes_in: 7, bytes_out: 0, from_start: true, to_end: true };
+        Ok(history.count(Spi(600), bytes))
+    };
+    running.history.run(Priority::Urgent, false, first).await.unwrap();
+    let journal = running.journal.clone();
+    let second = move |_: &mut Store| Ok(add_sessions(&journal, 601..=3_000));
+    running.history.run(Priority::Urgent, false, second).await.unwrap();
+    let (journal, of_600) = (running.journal.clone(), SessionsRequest { from: 599, to: 602, ..any() });
+    let third =
+        move |store: &mut Store| Ok((store.search(&of_600)?, journal.capacity() < journal.max_capacity()));
+    let (found, has_backlog) = running.history.run(Priority::Urgent, false, third).await.unwrap();
+    assert!(has_backlog);
+    assert_eq!(
+        Vec::from_iter(found.sessions.iter().filter_map(SessionRecord::total_bytes)),
+        [(7, 0)],
+        "{found:?}"
+    );
 }
 
 /// Releases 91ce7d2 (version 3), 1b94dbf (version 4) and f09ae3d4 (version 5) each ran a cluster of one node, served two
