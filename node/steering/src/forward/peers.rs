@@ -46,6 +46,10 @@ const PROMPT: Duration = Duration::from_millis(10);
 /// Ticks between two exchanges with a node that has an unproven side.
 const EXCHANGE_TICKS: u8 = 4;
 
+/// After this many exchanges without a proof, the nodes probably share no link, where a switch floods the probes.
+const FREQUENT_EXCHANGES: u8 = 60;
+const RARE_EXCHANGE_TICKS: u8 = 40;
+
 /// The dummy address of RFC 7600 and an address for documentation (RFC 5737). A probe crosses no router.
 pub(super) const PROBE_SOURCE: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 const PROBE_DESTINATION: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 254);
@@ -96,6 +100,8 @@ struct Peer {
     paths: PerSide<Option<Path>>,
     /// Ticks until the next exchange is allowed.
     exchange_in: u8,
+    /// The exchanges since a path was last proven, or the node has failed to answer.
+    exchanges: u8,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -147,7 +153,9 @@ impl Peers {
         for (node, peer) in &mut self.0 {
             let is_idle = |side| peer.paths[side].is_none_or(|path: Path| path.probes_left == 0);
             if peer.exchange_in == 0 && ports.iter().any(|(side, _)| is_idle(side)) {
-                peer.exchange_in = EXCHANGE_TICKS;
+                peer.exchanges = peer.exchanges.saturating_add(1);
+                let is_rare = peer.exchanges > FREQUENT_EXCHANGES;
+                peer.exchange_in = if is_rare { RARE_EXCHANGE_TICKS } else { EXCHANGE_TICKS };
                 due.push(*node);
             }
         }
@@ -175,19 +183,32 @@ impl Peers {
 
     /// Records that a node did not answer the RPC. It is down or of an earlier release, which other health codes report.
     pub fn on_no_answer(&mut self, node: NodeId) {
-        let paths = self.0.get_mut(&node).into_iter().flat_map(|peer| peer.paths.0.iter_mut().flatten());
-        paths.filter(|path| path.state != PathState::Proven).for_each(Path::reset);
+        let Some(peer) = self.0.get_mut(&node) else { return };
+        peer.exchanges = 0;
+        peer.paths
+            .0
+            .iter_mut()
+            .flatten()
+            .filter(|path| path.state != PathState::Proven)
+            .for_each(Path::reset);
     }
 
     /// Records a probe that has returned `delay` after the last tick. Returns true if it proves a path that was not proven.
     pub fn on_reply(&mut self, reply: Probe, delay: Duration) -> bool {
-        let mut paths = self.0.values_mut().filter_map(|peer| peer.paths[reply.side].as_mut());
-        paths.find(|path| path.probe == reply).is_some_and(|path| {
+        for peer in self.0.values_mut() {
+            let Some(path) = peer.paths[reply.side].as_mut().filter(|path| path.probe == reply) else {
+                continue;
+            };
             path.probes_left = PROBES_MAX;
             path.sample.returned = path.sample.returned.saturating_add(1);
             path.sample.has_prompt_reply |= delay < PROMPT;
-            std::mem::replace(&mut path.state, PathState::Proven) != PathState::Proven
-        })
+            let is_new = std::mem::replace(&mut path.state, PathState::Proven) != PathState::Proven;
+            if is_new {
+                peer.exchanges = 0;
+            }
+            return is_new;
+        }
+        false
     }
 
     /// Advances by `PROBE_INTERVAL`, and returns the probes to send. Probes are counted instead of time, so that a pause
@@ -239,7 +260,7 @@ impl Peers {
 
 impl Peer {
     fn reset(&mut self) {
-        self.exchange_in = 0;
+        (self.exchange_in, self.exchanges) = (0, 0);
         self.paths.0.iter_mut().flatten().for_each(Path::reset);
     }
 }
@@ -330,6 +351,21 @@ mod tests {
         assert_eq!(peers.blocked(SIDE).collect::<Vec<_>>(), [NODE]);
         peers.on_no_answer(NODE);
         assert_eq!(peers.blocked(SIDE).count(), 0);
+    }
+
+    #[test]
+    fn path_that_stays_blocked_is_probed_rarely() {
+        let (mut peers, probe) = proven();
+        let exchanges_in_a_minute = |peers: &mut Peers| {
+            let tick = |_: &u32| {
+                peers.tick();
+                exchanges(peers).pop().map(|_| report(peers, MAC)).is_some()
+            };
+            (0..240).filter(tick).count()
+        };
+        assert_eq!([(); 3].map(|()| exchanges_in_a_minute(&mut peers)), [60, 6, 6]);
+        assert!(peers.on_reply(probe, Duration::ZERO));
+        assert!(exchanges_in_a_minute(&mut peers) > 50);
     }
 
     #[test]
