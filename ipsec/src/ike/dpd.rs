@@ -10,6 +10,7 @@
 //!
 //! | policy | applies when | the check waits |
 //! |---|---|---|
+//! | idle peer | we have sent nothing, and no other login needs what the tunnel holds | until `dpd_idle` |
 //! | fixed rate | the log is `Unbatched`, and the segment has used its burst | up to one interval, a limited number of times |
 //! | recovery first | stale SAs of the segment wait for their commits | up to one interval |
 //! | back-off | the log is `Congested` | longer each time, up to one interval |
@@ -22,6 +23,7 @@ use crate::record::IkeRecord;
 use crate::types::Millis;
 use crate::wire::{ExchangeType, Header, NotifyType, Payloads};
 
+use super::keepalive::has_peer_mapping;
 use super::obsolete::limit::logins_max;
 use super::{Action, Context, Endpoint};
 
@@ -136,7 +138,8 @@ impl Endpoint {
             LogLoad::Unbatched => self.liveness_rate.book_at_fixed_rate(ctx.now),
             LogLoad::Batched if delay.turn == Turn::NotDelayed => {
                 if let Some(turn_at) = self.liveness_rate.book_turn(dpd_ms, sa_count, ctx.now) {
-                    (delay.not_before, delay.turn) = (turn_at, Turn::Booked);
+                    delay.not_before = turn_at;
+                    delay.turn = Turn::Booked;
                     return None;
                 }
             }
@@ -144,8 +147,9 @@ impl Endpoint {
             LogLoad::Batched => {}
         }
 
+        // If the commit is refused, the peer is still unheard, and the check is due again.
         delay.turn = Turn::NotDelayed;
-        timers.last_activity = ctx.now;
+        delay.not_before = ctx.now.after(dpd_ms);
         let request = self.periodic_check(record.spi, ctx);
         self.request_with(record, Vec::new(), request, ctx)
     }
@@ -228,7 +232,7 @@ pub(super) fn is_check(header: &Header, payloads: &Payloads) -> bool {
 /// Returns until when the check of a peer that was last heard at `heard_at` can wait without harm.
 fn idle_until(record: &IkeRecord, heard_at: Millis, ctx: &Context<'_>) -> Millis {
     let idle = ctx.gateway.connection(&record.connection).map(|it| it.dpd_idle).unwrap_or_default();
-    let is_nat_client = record.path.peer_behind_nat && !record.inner_addresses.is_empty();
+    let is_nat_client = has_peer_mapping(record) && !record.inner_addresses.is_empty();
     let until = heard_at.after(idle.ms);
     if until <= ctx.now || idle.is_for_nat_clients && !is_nat_client {
         return heard_at;
@@ -242,7 +246,8 @@ fn idle_until(record: &IkeRecord, heard_at: Millis, ctx: &Context<'_>) -> Millis
     if is_urgent { heard_at } else { until }
 }
 
-/// Returns whether a further login may have to choose between this tunnel and another. It closes the longest silent one.
+/// Returns whether a further login may have to choose between this tunnel and another. Where it cannot wait for a check,
+/// it goes by their silence, which `dpd` keeps short for a live peer.
 fn has_rival(record: &IkeRecord, ctx: &Context<'_>) -> bool {
     logins_max(record, ctx).is_some() && ctx.view.some_of_peer(record, None, 2).len() > 1
 }

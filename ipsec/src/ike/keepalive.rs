@@ -84,6 +84,7 @@ fn needs_keepalives(record: &IkeRecord) -> bool {
     record.phase == Phase::Established && record.path.we_behind_nat && record.path.encapsulates()
 }
 
-fn has_peer_mapping(record: &IkeRecord) -> bool {
+/// Returns whether a keepalive can hold the mapping of the peer's NAT open.
+pub(super) fn has_peer_mapping(record: &IkeRecord) -> bool {
     record.phase == Phase::Established && record.path.peer_behind_nat && record.path.encapsulates()
 }

@@ -148,6 +148,21 @@ fn unanswered_packet_ends_the_idle_interval() {
     assert_eq!(checks_and_keepalives(&mut lab, &mut clients, 2), (0, 3));
 }
 
+#[test]
+fn refused_check_is_no_sign_of_life() {
+    let mut lab = Lab::new();
+    lab.gateway.connections[0].dpd_idle = RARELY;
+    let mut clients = [lab.connect(client_config("alice"))];
+    let (spi, child) = (lab.only().spi, lab.only().children[0].spi_in);
+    lab.last_outbound.insert(child, Millis(lab.now));
+    lab.hold = true;
+    lab.sleep(DPD_MS + 1_000);
+    assert!(lab.held.pop().is_some());
+    lab.hold = false;
+    lab.engine(|endpoint, ctx| endpoint.refused(spi, ctx));
+    assert_eq!(checks_and_keepalives(&mut lab, &mut clients, 1).0, 1);
+}
+
 /// Returns one of several devices of a user, each at its own address.
 fn device(number: u8) -> ipsec::client::Config {
     let mut config = client_config("alice");

@@ -7,6 +7,8 @@
 //!
 //! An entry costs far more than a change: messages, flushes and wake-ups on every node. No two changes of an entry name
 //! the same IKE SA, so the states before and after the entry show what each of them did.
+//!
+//! `wait_of` has the waits of our own checks. A caller may allow a longer one, as for the response to a peer's check.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! Messages between the segment of an IKE SA and another: that of its connection, or of another login of its peer.
 //!
 //! An IKE SA that the peer opens can be in any segment, and so on any node. A lost notice only delays a repair: the
-//! sender repeats it, or the connection's next check reads the same from the records.
+//! sender repeats it, or the connection's next check reads the same from the records. Only a `Check` is lost for good;
+//! `obsolete::limit` allows for that.
 
 use crate::ike::{Action, Context, Endpoint};
 use crate::limits::START_POLL_INTERVAL_MS;

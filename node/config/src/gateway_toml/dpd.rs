@@ -41,7 +41,8 @@ impl<'a> Compiler<'a> {
         // The end of an accounted session is billed, and may admit the user's next one.
         let has_accounting = matches!(auth, Some(Auth::Radius(radius)) if radius.accounting);
         let Some(idle) = table.duration_ms("dpd_idle") else {
-            let has_default = dpd.is_none() && !has_accounting;
+            // A RADIUS server may give the user's next login the address that a dead tunnel still holds.
+            let has_default = dpd.is_none() && !matches!(auth, Some(Auth::Radius(_)));
             return (dpd_ms, if has_default { DPD_IDLE } else { DpdIdle::default() });
         };
         if (1..dpd_ms).contains(&idle.value) {
@@ -54,6 +55,13 @@ impl<'a> Compiler<'a> {
                 if dpd_ms == 0 { "dpd is disabled" } else { "sessions with RADIUS accounting keep dpd" };
             self.notes.advice(&idle.span, format!("dpd_idle has no effect: {why}")).help("remove it");
             return (dpd_ms, DpdIdle::default());
+        }
+        if idle.value == 0 {
+            let text =
+                format!("connection {name:?} never checks idle peers: a dead one is detected only at rekey");
+            self.notes
+                .advice(&idle.span, text)
+                .help("to check idle peers as often as others, set dpd instead");
         }
         let ms = if idle.value == 0 { u64::MAX } else { idle.value };
         (dpd_ms, DpdIdle { ms, is_for_nat_clients: false })

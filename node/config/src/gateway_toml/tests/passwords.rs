@@ -7,7 +7,7 @@ use super::super::*;
 use super::certificates::{assert_edits_report, diagnose, with_all_files as staff};
 
 /// The gateway authenticates by certificate and its clients by password, as in docs/reference/configuration.md.
-const STAFF: &str = r#"version = 1
+pub(super) const STAFF: &str = r#"version = 1
 [pools.staff]
 addresses = "10.99.0.0/16"
 [connections.staff]

@@ -23,23 +23,28 @@ local_ts = ["10.10.0.0/24"]
 "#;
 
 #[test]
-fn idle_peers_are_checked_rarely_only_without_dpd_and_accounting() {
+fn idle_peers_are_checked_rarely_only_without_dpd_and_radius() {
     let (off, set) = (DpdIdle::default(), |ms| DpdIdle { ms, is_for_nat_clients: false });
     let default = DpdIdle { ms: 300_000, is_for_nat_clients: true };
-    for (dialect, has_accounting, keys, expected, message) in [
-        (Dialect::V6, false, "", Some(default), None),
-        (Dialect::V5, false, "", Some(off), None),
-        (Dialect::V6, true, "", Some(off), None),
-        (Dialect::V6, false, "dpd = '30s'", Some(off), None),
-        (Dialect::V6, false, "dpd = '10s'\ndpd_idle = '20s'", Some(set(20_000)), None),
-        (Dialect::V6, false, "dpd_idle = '0s'", Some(set(u64::MAX)), None),
-        (Dialect::V6, true, "dpd_idle = '1m'", Some(off), Some("has no effect")),
-        (Dialect::V6, false, "dpd_idle = '20s'", None, Some("is shorter than dpd")),
-        (Dialect::V5, false, "dpd_idle = '1m'", None, Some("dpd_idle")),
+    // The second column says whether the connection has RADIUS, and with accounting.
+    for (dialect, accounting, keys, expected, message) in [
+        (Dialect::V6, None, "", Some(default), None),
+        (Dialect::V5, None, "", Some(off), None),
+        (Dialect::V6, Some(false), "", Some(off), None),
+        (Dialect::V6, Some(true), "", Some(off), None),
+        (Dialect::V6, None, "dpd = '30s'", Some(off), None),
+        (Dialect::V6, Some(false), "dpd = '10s'\ndpd_idle = '20s'", Some(set(20_000)), None),
+        (Dialect::V6, Some(false), "dpd_idle = '0s'", Some(set(u64::MAX)), Some("never checks idle peers")),
+        (Dialect::V6, Some(true), "dpd_idle = '1m'", Some(off), Some("has no effect")),
+        (Dialect::V6, Some(false), "dpd_idle = '20s'", None, Some("is shorter than dpd")),
+        (Dialect::V5, Some(false), "dpd_idle = '1m'", None, Some("dpd_idle")),
     ] {
-        let toml = STAFF.replace("accounting = true", &format!("accounting = {has_accounting}"));
+        let toml = match accounting {
+            Some(is_on) => STAFF.replace("accounting = true", &format!("accounting = {is_on}")),
+            None => super::passwords::STAFF.to_owned(),
+        };
         let source = staff(&toml.replace("pool   =", &format!("{keys}\npool ="))).with_dialect(dialect);
-        let what = format!("{dialect:?} {has_accounting} {keys}");
+        let what = format!("{dialect:?} {accounting:?} {keys}");
         assert_eq!(compile(&source, 1).ok().map(|it| it.connections[0].dpd_idle), expected, "{what}");
         let messages = diagnose(&source).concat();
         assert!(message.map_or(messages.is_empty(), |it| messages.contains(it)), "{what}: {messages}");
