@@ -12,7 +12,7 @@ use ipsec::types::{ChildSpi, EspSeq, Segment, Spi};
 use node_datapath::traps::Triggered;
 use node_datapath::{Reports, WorkerReport};
 use node_observe::{Observe, Queue};
-use raft::state::BlockRequest;
+use raft::state::{BlockRequest, State};
 
 use crate::cluster::member_watch::MemberWatch;
 use crate::failover::placement::own::INTAKE_SEGMENTS;
@@ -91,12 +91,7 @@ impl Dispatcher {
     /// Tells the segments which of their stale IKE SAs have a peer that sends. Other SPIs wake no actor.
     fn report_waiting_peers(&self, spis: &[ChildSpi]) {
         let Some(state) = self.member.get().map(|cluster| cluster.state()) else { return };
-        let mut by_segment: BTreeMap<Segment, Vec<Spi>> = BTreeMap::new();
-        let stale = spis.iter().filter(|child| state.stale().has_child(**child));
-        for (record, _) in stale.filter_map(|child| state.find_child(*child)) {
-            by_segment.entry(record.spi.segment()).or_default().push(record.spi);
-        }
-        for (segment, waiting) in by_segment {
+        for (segment, waiting) in stale_ike_sas(&state, spis) {
             // If the mailbox is full, the peers' next packets are reported.
             let _ = self.mailboxes.get(segment).map(|to| to.try_send(Message::PeersWaiting(waiting)));
         }
@@ -166,5 +161,34 @@ impl Dispatcher {
         if let Some(mailbox) = self.mailboxes.get(segment) {
             mailbox.send(message).await;
         }
+    }
+}
+
+/// Returns the IKE SAs of those `children` that are stale, by segment.
+fn stale_ike_sas(state: &State, children: &[ChildSpi]) -> BTreeMap<Segment, Vec<Spi>> {
+    let mut by_segment: BTreeMap<Segment, Vec<Spi>> = BTreeMap::new();
+    let stale = children.iter().filter(|child| state.stale().has_child(**child));
+    for (record, _) in stale.filter_map(|child| state.find_child(*child)) {
+        by_segment.entry(record.spi.segment()).or_default().push(record.spi);
+    }
+    by_segment
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::segment::tests::{SEGMENT, establish, established};
+    use crate::test_support::TestMember;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_packets_of_stale_children_wake_an_actor() {
+        let (member, record) = (TestMember::serving().await, established());
+        establish(&member.cluster, record.clone()).await;
+        let known = record.children[0].spi_in;
+        let (spis, mut state) = ([ChildSpi(known.0 + 1), known], State::clone(&member.cluster.state()));
+        assert_eq!(stale_ike_sas(&state, &spis), BTreeMap::new());
+        state.enter_era(state.stale().era() + 1);
+        assert_eq!(stale_ike_sas(&state, &spis), BTreeMap::from([(SEGMENT, vec![record.spi])]));
+        member.end().await;
     }
 }
