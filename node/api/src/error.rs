@@ -233,13 +233,15 @@ impl StartError {
                 )),
             StartError::PortInUse { address, protocol } => {
                 let kind = if *protocol == "tcp" { 't' } else { 'u' };
-                let user_error = user_error
-                    .why("another process is bound to it, often an IPsec daemon: charon, pluto, iked")
-                    .hint(format!("ss -{kind}lnp 'sport = :{}'   (shows the process)", address.port()));
-                match address.port() {
-                    500 | 4500 => user_error.hint("systemctl stop strongswan strongswan-starter ipsec"),
-                    _ => user_error.hint("choose another port in node.toml"),
-                }
+                let (why, remedy) = match address.port() {
+                    500 | 4500 => (
+                        "another process is bound to it, often an IPsec daemon: charon, pluto, iked",
+                        "systemctl stop strongswan strongswan-starter ipsec",
+                    ),
+                    _ => ("another process is bound to it", "choose another port in node.toml"),
+                };
+                let lookup = format!("ss -{kind}lnp 'sport = :{}'   (shows the process)", address.port());
+                user_error.why(why).hint(lookup).hint(remedy)
             }
             StartError::AddressNotLocal { address } => user_error
                 .why("no device of this host has that address")

@@ -408,7 +408,7 @@ ipsec::labelled! {
         Ready = "ready",
         /// A majority of the voters is up and a leader is known.
         Quorum = "quorum",
-        /// This node owns no segments, and the new owners have applied the change. With its own address, it is drained and has no peers.
+        /// This node owns no segments, and the new owners have applied the change. With its own address, it must also be drained, and no peer may use that address.
         Drained = "drained",
         /// This node is ready and not drained, so routers should send to it.
         Serving = "serving",

@@ -212,7 +212,7 @@ pub async fn transfer_leadership(cluster: &Cluster, rpc: &Rpc) -> Option<NodeId>
     })?;
     let requested = cluster.transfer_leader(transfer_target).await;
     requested
-        .inspect_err(|error| tracing::warn!(%transfer_target, %error, "leadership transfer failed"))
+        .inspect_err(|error| tracing::warn!(%transfer_target, %error, "leadership transfer is not confirmed"))
         .ok()?;
     Some(transfer_target)
 }

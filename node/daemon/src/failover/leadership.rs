@@ -25,7 +25,7 @@ pub async fn run(cluster: Cluster, monitor: PeerMonitor) {
             );
         }
         if let Err(error) = cluster.transfer_leader_after_catch_up(to).await {
-            tracing::warn!(to = name, %error, "leadership transfer failed");
+            tracing::warn!(to = name, %error, "leadership transfer is not confirmed");
         }
     }
 }

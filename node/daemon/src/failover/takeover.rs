@@ -431,7 +431,7 @@ async fn attempt(node: NodeId, work: impl Future<Output = ()>) -> NodeId {
 }
 
 async fn resign(cluster: Cluster, rpc: Rpc) {
-    tracing::warn!("no responses from a majority of voters: giving up leadership");
+    tracing::warn!("a majority of voters does not acknowledge this node: giving up leadership");
     drain::transfer_leadership(&cluster, &rpc).await;
 }
 

@@ -97,7 +97,7 @@ async fn yield_leadership(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
         let Some((&to, _)) = ready.max_by_key(|(_, stats)| stats.applied) else { continue };
         match cluster.transfer_leader(to).await {
             Ok(()) => tracing::info!(%to, "leadership transferred to a gateway"),
-            Err(error) => tracing::warn!(%to, %error, "leadership transfer failed"),
+            Err(error) => tracing::warn!(%to, %error, "leadership transfer is not confirmed"),
         }
     }
 }

@@ -9,6 +9,7 @@ use std::future::Future;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinError;
 
 /// The sending end of a mailbox.
 #[derive(Debug)]
@@ -57,7 +58,8 @@ where
 fn spawn_supervised(name: &'static str, stop: watch::Receiver<bool>, actor: BoxFuture<'static, ()>) {
     raft::task::spawn(async move {
         let result = tokio::spawn(actor).await;
-        if *stop.borrow() {
+        // Only the end of the runtime cancels an actor, as after a failed start, whose reason is still to be printed.
+        if *stop.borrow() || result.as_ref().is_err_and(JoinError::is_cancelled) {
             return;
         }
         let how = match result {

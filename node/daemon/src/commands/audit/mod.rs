@@ -172,7 +172,7 @@ impl Daemon {
         match propose_idempotent(&cluster, Command::Audit(record.clone())).await {
             Err(error) if matches!(error.exit, Exit::TimedOut | Exit::NoQuorum) => {
                 Err(UserError::no_quorum("no response from a majority; nothing was changed")
-                    .why("the command runs only once its record in the audit trail is committed")
+                    .why("the command did not run, because its audit record needs a majority")
                     .hint("pontoon status"))
             }
             result => result.map(|_| true),
