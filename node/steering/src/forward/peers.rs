@@ -46,9 +46,10 @@ const PROMPT: Duration = Duration::from_millis(10);
 /// Ticks between two exchanges with a node that has an unproven side.
 const EXCHANGE_TICKS: u8 = 4;
 
-/// After this many exchanges without a proof, the nodes probably share no link, where a switch floods the probes.
-const FREQUENT_EXCHANGES: u8 = 60;
-const RARE_EXCHANGE_TICKS: u8 = 40;
+/// An outside path that has never worked after this many exchanges is probed at only every `RARE_ATTEMPTS`th. The nodes
+/// probably share no link, so a switch floods the probes. The relay carries the packets, which it cannot on every inside.
+const FREQUENT_ATTEMPTS: u32 = 60;
+const RARE_ATTEMPTS: u32 = 10;
 
 /// The dummy address of RFC 7600 and an address for documentation (RFC 5737). A probe crosses no router.
 pub(super) const PROBE_SOURCE: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
@@ -100,14 +101,14 @@ struct Peer {
     paths: PerSide<Option<Path>>,
     /// Ticks until the next exchange is allowed.
     exchange_in: u8,
-    /// The exchanges since a path was last proven, or the node has failed to answer.
-    exchanges: u8,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Path {
     probe: Probe,
     probes_left: u8,
+    /// The exchanges that have found the path idle; `None` once a probe has returned.
+    attempts: Option<u32>,
     state: PathState,
     sample: Sample,
     loss: i32,
@@ -153,9 +154,7 @@ impl Peers {
         for (node, peer) in &mut self.0 {
             let is_idle = |side| peer.paths[side].is_none_or(|path: Path| path.probes_left == 0);
             if peer.exchange_in == 0 && ports.iter().any(|(side, _)| is_idle(side)) {
-                peer.exchanges = peer.exchanges.saturating_add(1);
-                let is_rare = peer.exchanges > FREQUENT_EXCHANGES;
-                peer.exchange_in = if is_rare { RARE_EXCHANGE_TICKS } else { EXCHANGE_TICKS };
+                peer.exchange_in = EXCHANGE_TICKS;
                 due.push(*node);
             }
         }
@@ -172,43 +171,31 @@ impl Peers {
             if let Some(path) = &mut path {
                 // A new process answers this probe, but not those of the last tick. That would count as loss.
                 path.sample = Sample::default();
-                if path.probes_left == 0 {
+                if path.probes_left == 0 && path.begin_attempt() {
                     path.probes_left = PROBES_MAX;
                 }
             }
             peer.paths[side] = path;
         }
-        Some(peer.paths.iter().map(|(_, path)| path.probe).collect())
+        Some(peer.paths.iter().filter(|(_, path)| path.probes_left > 0).map(|(_, path)| path.probe).collect())
     }
 
     /// Records that a node did not answer the RPC. It is down or of an earlier release, which other health codes report.
     pub fn on_no_answer(&mut self, node: NodeId) {
-        let Some(peer) = self.0.get_mut(&node) else { return };
-        peer.exchanges = 0;
-        peer.paths
-            .0
-            .iter_mut()
-            .flatten()
-            .filter(|path| path.state != PathState::Proven)
-            .for_each(Path::reset);
+        let paths = self.0.get_mut(&node).into_iter().flat_map(|peer| peer.paths.0.iter_mut().flatten());
+        paths.filter(|path| path.state != PathState::Proven).for_each(Path::reset);
     }
 
     /// Records a probe that has returned `delay` after the last tick. Returns true if it proves a path that was not proven.
     pub fn on_reply(&mut self, reply: Probe, delay: Duration) -> bool {
-        for peer in self.0.values_mut() {
-            let Some(path) = peer.paths[reply.side].as_mut().filter(|path| path.probe == reply) else {
-                continue;
-            };
+        let mut paths = self.0.values_mut().filter_map(|peer| peer.paths[reply.side].as_mut());
+        paths.find(|path| path.probe == reply).is_some_and(|path| {
             path.probes_left = PROBES_MAX;
+            path.attempts = None;
             path.sample.returned = path.sample.returned.saturating_add(1);
             path.sample.has_prompt_reply |= delay < PROMPT;
-            let is_new = std::mem::replace(&mut path.state, PathState::Proven) != PathState::Proven;
-            if is_new {
-                peer.exchanges = 0;
-            }
-            return is_new;
-        }
-        false
+            std::mem::replace(&mut path.state, PathState::Proven) != PathState::Proven
+        })
     }
 
     /// Advances by `PROBE_INTERVAL`, and returns the probes to send. Probes are counted instead of time, so that a pause
@@ -260,7 +247,7 @@ impl Peers {
 
 impl Peer {
     fn reset(&mut self) {
-        (self.exchange_in, self.exchanges) = (0, 0);
+        self.exchange_in = 0;
         self.paths.0.iter_mut().flatten().for_each(Path::reset);
     }
 }
@@ -271,11 +258,21 @@ impl Path {
         Path {
             probe,
             probes_left: 0,
+            attempts: Some(0),
             state: PathState::Unproven,
             sample: Sample::default(),
             loss: 0,
             is_lossy: false,
         }
+    }
+
+    /// Counts an exchange that finds the path idle, and returns whether to probe it.
+    fn begin_attempt(&mut self) -> bool {
+        let Some(attempts) = &mut self.attempts else { return true };
+        *attempts = attempts.wrapping_add(1);
+        self.probe.side == Ingress::Inside
+            || *attempts <= FREQUENT_ATTEMPTS
+            || attempts.is_multiple_of(RARE_ATTEMPTS)
     }
 
     /// Evaluates the replies to the last tick.
@@ -354,18 +351,23 @@ mod tests {
     }
 
     #[test]
-    fn path_that_stays_blocked_is_probed_rarely() {
-        let (mut peers, probe) = proven();
-        let exchanges_in_a_minute = |peers: &mut Peers| {
-            let tick = |_: &u32| {
-                peers.tick();
-                exchanges(peers).pop().map(|_| report(peers, MAC)).is_some()
-            };
-            (0..240).filter(tick).count()
-        };
-        assert_eq!([(); 3].map(|()| exchanges_in_a_minute(&mut peers)), [60, 6, 6]);
-        assert!(peers.on_reply(probe, Duration::ZERO));
-        assert!(exchanges_in_a_minute(&mut peers) > 50);
+    fn only_an_outside_path_that_has_never_worked_is_probed_rarely() {
+        let (inside, other_mac) = (Ingress::Inside, [2, 0, 0, 0, 0, 9]);
+        // The outside's MAC address, of which `MAC` has been proven, and the attempts on each side in the second minute.
+        for (mac, expected) in [(other_mac, [6, 60]), (MAC, [60, 60])] {
+            let (mut peers, _) = proven();
+            let mut attempts = Vec::new();
+            for second in 0..120 {
+                let probes = peers.on_addresses(NODE, PerSide([Some(mac), Some(MAC)])).unwrap();
+                attempts.extend(probes.into_iter().filter(|_| second >= 60));
+                (0..EXCHANGE_TICKS).for_each(|_| drop(peers.tick()));
+            }
+            assert_eq!(
+                [SIDE, inside].map(|side| attempts.iter().filter(|it| it.side == side).count()),
+                expected
+            );
+            assert_eq!(peers.blocked(SIDE).collect::<Vec<_>>(), [NODE]);
+        }
     }
 
     #[test]
