@@ -80,7 +80,6 @@ impl<'a> Compiler<'a> {
         let unique = table.word("unique", &words, &[]).map_or(Unique::Replace, |word| word.value);
         let max_tunnels = if self.is_v5() { table.integer("max_tunnels", 0..=MAX_TUNNELS_MAX) } else { None };
         let encap = self.is_v5() && table.flag("encap").is_some_and(|flag| flag.value);
-        let (dpd_ms, dpd_idle) = self.dpd(&mut table, &name, remote.as_ref().map(|(.., auth)| auth));
         let idle = if self.is_v3() { table.duration_ms("idle") } else { None };
         self.at_least(&idle, IDLE_MS_MIN, "idle", "1s");
         let rekey = table.duration_ms("rekey");
@@ -100,6 +99,8 @@ impl<'a> Compiler<'a> {
             starts.extend(own.map(|own| (own.value, own.span)));
             children.extend(self.child(child_name, child, has_pool).map(|child| Child { start, ..child }));
         }
+        let (dpd_ms, dpd_idle) =
+            self.dpd(&mut table, &name, remote.as_ref().map(|(.., auth)| auth), &children);
         if let Some(idle) = idle.as_ref().filter(|idle| idle.value > 0)
             && starts.iter().any(|(start, _)| *start == Start::Always)
         {

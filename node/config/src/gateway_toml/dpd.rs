@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crypto::certificate::TrustStore;
-use ipsec::policy::{Auth, DpdIdle};
+use ipsec::policy::{Auth, Child, DpdIdle};
 
 use super::Compiler;
 use crate::diagnostic::Code;
@@ -21,6 +21,7 @@ impl<'a> Compiler<'a> {
         table: &mut Reader<'a>,
         name: &str,
         auth: Option<&Auth<Arc<TrustStore>>>,
+        children: &[Child],
     ) -> (u64, DpdIdle) {
         let dpd = table.duration_ms("dpd");
         self.at_least(&dpd, DPD_MS_MIN, "dpd", "1s");
@@ -41,8 +42,10 @@ impl<'a> Compiler<'a> {
         // The end of an accounted session is billed, and may admit the user's next one.
         let has_accounting = matches!(auth, Some(Auth::Radius(radius)) if radius.accounting);
         let Some(idle) = table.duration_ms("dpd_idle") else {
-            // A RADIUS server may give the user's next login the address that a dead tunnel still holds.
-            let has_default = dpd.is_none() && !matches!(auth, Some(Auth::Radius(_)));
+            // A dead tunnel must hold nothing but an address of its own. A backup may wait for its networks, and a
+            // RADIUS server may give its address to the user's next login.
+            let has_networks = children.iter().any(|child| !child.remote_ts.is_empty());
+            let has_default = dpd.is_none() && !has_networks && !matches!(auth, Some(Auth::Radius(_)));
             return (dpd_ms, if has_default { DPD_IDLE } else { DpdIdle::default() });
         };
         if (1..dpd_ms).contains(&idle.value) {

@@ -90,7 +90,7 @@ pub(super) struct Queues {
 /// supply lost entries again, but no counts.
 #[derive(Default)]
 struct DueCounts {
-    counts: usize,
+    left: usize,
     /// The value of `taken` from which their sessions are in the store.
     after_entries: usize,
 }
@@ -238,25 +238,25 @@ impl Recorder {
 
     /// Fills the batch from the queues. Returns whether more is waiting.
     fn collect(&mut self, batch_max: usize) -> bool {
-        let (journal, counts) = (&mut self.setup.journal.entries, &mut self.queues.counts);
+        let (journal, queue) = (&mut self.setup.journal.entries, &mut self.queues.counts);
         // A count is queued after the transition that created its session, so the counts must be looked at first.
-        if self.due.counts == 0 {
-            let counts = self.counts.len() + counts.len();
-            self.due = DueCounts { counts, after_entries: self.taken + self.entries.len() + journal.len() };
+        if self.due.left == 0 {
+            self.due.left = self.counts.len() + queue.len();
+            self.due.after_entries = self.taken + self.entries.len() + journal.len();
         }
         self.entries.extend(std::iter::from_fn(|| journal.try_recv().ok()).take(batch_max));
         self.taken += self.entries.len();
         if self.taken >= self.due.after_entries {
-            let wanted = self.due.counts.saturating_sub(self.counts.len()).min(batch_max);
-            self.counts.extend(std::iter::from_fn(|| counts.try_recv().ok()).take(wanted));
+            let wanted = self.due.left.saturating_sub(self.counts.len()).min(batch_max);
+            self.counts.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(wanted));
         }
-        self.due.counts = self.due.counts.saturating_sub(self.counts.len());
+        self.due.left = self.due.left.saturating_sub(self.counts.len());
         let is_behind = self.entries.len() >= batch_max && !journal.is_empty();
-        self.setup.observe.metrics().history_backlog.set((journal.len() + counts.len()) as i64);
+        self.setup.observe.metrics().history_backlog.set((journal.len() + queue.len()) as i64);
         if let Some(store) = &mut self.store {
             store.behind_at = is_behind.then(|| self.setup.clock.utc());
         }
-        is_behind || self.due.counts > 0
+        is_behind || self.due.left > 0
     }
 
     fn record(&mut self, has_backlog: bool) -> StoreResult<()> {

@@ -23,8 +23,10 @@ local_ts = ["10.10.0.0/24"]
 "#;
 
 #[test]
-fn idle_peers_are_checked_rarely_only_without_dpd_and_radius() {
+fn idle_peers_are_checked_rarely_only_without_dpd_networks_and_radius() {
     let (off, set) = (DpdIdle::default(), |ms| DpdIdle { ms, is_for_nat_clients: false });
+    const ROUTER: &str =
+        "children.lan = { local_ts = '10.11.0.0/24', remote_ts = ['dynamic', '10.20.0.0/24'] }";
     let default = DpdIdle { ms: 300_000, is_for_nat_clients: true };
     // The second column says whether the connection has RADIUS, and with accounting.
     for (dialect, accounting, keys, expected, message) in [
@@ -32,6 +34,7 @@ fn idle_peers_are_checked_rarely_only_without_dpd_and_radius() {
         (Dialect::V5, None, "", Some(off), None),
         (Dialect::V6, Some(false), "", Some(off), None),
         (Dialect::V6, Some(true), "", Some(off), None),
+        (Dialect::V6, None, ROUTER, Some(off), None),
         (Dialect::V6, None, "dpd = '30s'", Some(off), None),
         (Dialect::V6, Some(false), "dpd = '10s'\ndpd_idle = '20s'", Some(set(20_000)), None),
         (Dialect::V6, Some(false), "dpd_idle = '0s'", Some(set(u64::MAX)), Some("never checks idle peers")),
