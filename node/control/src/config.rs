@@ -162,7 +162,7 @@ fn new_rules_notice(previous: u64, current: &GatewaySource, gateway: &Gateway) -
     };
     let is_checked_rarely = |it: &Connection| it.dpd_idle.is_for_nat_clients && !it.pools.is_empty();
     let liveness = if current.dialect() < Dialect::V6 && gateway.connections.iter().any(is_checked_rarely) {
-        ", by which idle clients behind a NAT are checked every 5 minutes unless their connection has dpd or RADIUS"
+        ", by which most idle clients behind a NAT are checked every 5 minutes unless their connection sets dpd"
     } else {
         ""
     };

@@ -60,8 +60,9 @@ impl<'a> Compiler<'a> {
             return (dpd_ms, DpdIdle::default());
         }
         if idle.value == 0 {
-            let text =
-                format!("connection {name:?} never checks idle peers: a dead one is detected only at rekey");
+            let text = format!(
+                "connection {name:?} omits the checks of idle peers: a dead one can stay until its rekey"
+            );
             self.notes
                 .advice(&idle.span, text)
                 .help("to check idle peers as often as others, set dpd instead");

@@ -37,7 +37,7 @@ fn idle_peers_are_checked_rarely_only_without_dpd_networks_and_radius() {
         (Dialect::V6, None, ROUTER, Some(off), None),
         (Dialect::V6, None, "dpd = '30s'", Some(off), None),
         (Dialect::V6, Some(false), "dpd = '10s'\ndpd_idle = '20s'", Some(set(20_000)), None),
-        (Dialect::V6, Some(false), "dpd_idle = '0s'", Some(set(u64::MAX)), Some("never checks idle peers")),
+        (Dialect::V6, Some(false), "dpd_idle = '0s'", Some(set(u64::MAX)), Some("omits the checks")),
         (Dialect::V6, Some(true), "dpd_idle = '1m'", Some(off), Some("has no effect")),
         (Dialect::V6, Some(false), "dpd_idle = '20s'", None, Some("is shorter than dpd")),
         (Dialect::V5, Some(false), "dpd_idle = '1m'", None, Some("dpd_idle")),
