@@ -85,14 +85,15 @@ fn tun_overflow(env: &TestEnv) -> Result {
     let (inner, edge) = (fixture.inner()?, fixture.owner()?);
     let socket = fixture.cluster.server.within(|| std::net::UdpSocket::bind((SERVER, 0)))??;
     fixture.ping()?;
+    let at_start = fixture.cluster.machine(edge).tx_dropped("pontoon0")?;
     fixture.cluster.pause(edge)?;
     wait_eq(TIMEOUT, "the device has dropped packets", true, || {
         (0..1_000).try_for_each(|_| socket.send_to(&[0], (inner, 9)).map(drop))?;
-        Ok(fixture.cluster.machine(edge).tx_dropped("pontoon0")? > 0)
+        Ok(fixture.cluster.machine(edge).tx_dropped("pontoon0")? > at_start)
     })?;
     fixture.cluster.resume(edge)?;
     eventually(TIMEOUT, || {
-        let dropped = fixture.cluster.machine(edge).tx_dropped("pontoon0")?;
+        let dropped = fixture.cluster.machine(edge).tx_dropped("pontoon0")? - at_start;
         let counted = fixture.cluster.node(edge).metric("pontoon_queue_dropped_total", "queue=\"tun\"")?;
         ensure!(counted == dropped as f64, "{counted} of {dropped} drops are counted");
         Ok(())

@@ -499,11 +499,15 @@ async fn counts_are_written_although_the_journal_never_empties() {
     let first = move |_: &mut Store| {
         add_sessions(&journal, 1..=600);
         let bytes = SessionBytes { epoch: 1, bytes_in: 7, bytes_out: 0, from_start: true, to_end: true };
-        Ok(history.count(Spi(600), bytes))
+        history.count(Spi(600), bytes);
+        Ok(())
     };
     running.history.run(Priority::Urgent, false, first).await.unwrap();
     let journal = running.journal.clone();
-    let second = move |_: &mut Store| Ok(add_sessions(&journal, 601..=3_000));
+    let second = move |_: &mut Store| {
+        add_sessions(&journal, 601..=3_000);
+        Ok(())
+    };
     running.history.run(Priority::Urgent, false, second).await.unwrap();
     let (journal, of_600) = (running.journal.clone(), SessionsRequest { from: 599, to: 602, ..any() });
     let third =

@@ -98,7 +98,7 @@ async fn watch(context: &HealthContext) {
     let mut workers: Vec<CounterSnapshot> = Vec::new();
     let mut checker = HealthChecker::default();
     let mut refused = [0; LinkRefusal::ALL.len()];
-    let mut tun_drops = 0;
+    let mut tun_drops = None;
     loop {
         ticker.tick().await;
         let metrics = context.observe.metrics();
@@ -115,9 +115,9 @@ async fn watch(context: &HealthContext) {
             .map(|counters| counters.waiting.load(std::sync::atomic::Ordering::Relaxed));
         metrics.queue_length(Queue::Block, waiting.sum::<u64>() as usize);
         if let Some(drops) = context.tun.as_deref().and_then(transmit_drops_of) {
-            // A device that was created again counts from zero.
-            metrics.queue_dropped(Queue::Tun, drops.checked_sub(tun_drops).unwrap_or(drops));
-            tun_drops = drops;
+            // The kernel can drop its own packets while a new device is set up, so its first reading does not count.
+            let before = tun_drops.replace(drops).unwrap_or(drops);
+            metrics.queue_dropped(Queue::Tun, drops.saturating_sub(before));
         }
         for (reason, reported) in LinkRefusal::ALL.into_iter().zip(&mut refused) {
             let count = context.links.counters().refused(reason);
