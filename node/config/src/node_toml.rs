@@ -180,7 +180,7 @@ fn read(mut file: Reader<'_>, base: &Path) -> Option<NodeConfig> {
     };
     let mut timing = Timing::LAN;
     if let Some(mut table) = file.table("timing") {
-        let words = [("lan", Timing::LAN), ("fast", Timing::FAST), ("wan", Timing::WAN), ("ci", Timing::CI)];
+        let words = [("lan", Timing::LAN), ("wan", Timing::WAN), ("ci", Timing::CI)];
         if let Some(profile) = table.word("profile", &words, &[]) {
             timing = profile.value;
         }
@@ -470,7 +470,7 @@ device = "eth1"
 steering = "anounce"
 tun = "a/b"
 [timing]
-profile = "quick"
+profile = "fast"
 [extra]
 "#;
         let (config, report) = parse(text);
@@ -490,7 +490,7 @@ profile = "quick"
                 "10:57 conflict: 192.0.2.2 is listed twice",
                 "14:12 value: \"anounce\" is not a valid value for steering",
                 "15:7 value: \"a/b\" is not a valid device name",
-                "17:11 value: \"quick\" is not a valid value for profile",
+                "17:11 value: \"fast\" is not a valid value for profile",
                 "18:2 unknown-key: unknown key extra at the top level",
             ]
         );
@@ -498,7 +498,7 @@ profile = "quick"
         assert_eq!(help(2), "did you mean advertise?");
         assert_eq!(help(10), "did you mean \"announce\"?");
         assert_eq!(help(5), "one of \"wal\", \"sled\"");
-        assert_eq!(help(12), "one of \"lan\", \"fast\", \"wan\", \"ci\"");
+        assert_eq!(help(12), "one of \"lan\", \"wan\", \"ci\"");
     }
 
     #[test]

@@ -25,9 +25,6 @@ impl Timing {
         hang_ms: 1_000,
         adapts: true,
     };
-    /// For dedicated machines on one LAN.
-    pub const FAST: Timing =
-        Timing { raft: raft_base::timing::FAST, probe_ms: 8, suspect_ms: 24, lease_ms: 24, ..Timing::LAN };
     /// For sites tens of milliseconds apart.
     pub const WAN: Timing = Timing {
         raft: raft_base::timing::WAN,
@@ -65,5 +62,5 @@ impl Timing {
 const fn is_consistent(timing: &Timing) -> bool {
     timing.probe_ms * 3 <= timing.suspect_ms && timing.suspect_ms <= timing.lease_ms
 }
-const _: () = assert!(is_consistent(&Timing::LAN) && is_consistent(&Timing::FAST));
-const _: () = assert!(is_consistent(&Timing::WAN) && is_consistent(&Timing::CI));
+const _: () =
+    assert!(is_consistent(&Timing::LAN) && is_consistent(&Timing::WAN) && is_consistent(&Timing::CI));

@@ -27,9 +27,6 @@ pub const LAN: Timing = Timing {
     proposal: Duration::from_secs(5),
 };
 
-/// As `LAN`. The probes replace a silent leader sooner than these timeouts would.
-pub const FAST: Timing = Timing { profile: "fast", ..LAN };
-
 /// Several sites, round trips up to 100 ms.
 pub const WAN: Timing = Timing {
     profile: "wan",
@@ -48,7 +45,7 @@ pub const CI: Timing = Timing {
     proposal: Duration::from_secs(10),
 };
 
-pub const PROFILES: [Timing; 4] = [LAN, FAST, WAN, CI];
+pub const PROFILES: [Timing; 3] = [LAN, WAN, CI];
 
 /// The rate of the slowest link on which replication makes progress, in bytes per second (64 kbit/s).
 const LINK_RATE_MIN: u64 = 8_000;

@@ -7,7 +7,7 @@ use testbed_net::world::cluster::ClusterSpec;
 use testbed_support::outcome::{Context, Result};
 use testbed_support::root;
 
-const PROFILES: [&str; 4] = ["lan", "fast", "wan", "ci"];
+const PROFILES: [&str; 3] = ["lan", "wan", "ci"];
 
 /// The size of a run, the program to measure, and the destination of the results.
 #[derive(Args, Clone, Debug, Default)]

@@ -77,7 +77,7 @@ struct Arguments {
     /// Seconds of fault injection in each run
     #[arg(long, default_value_t = 20)]
     storm: u64,
-    /// The timing profile; with `wan`, the nodes are at sites 25 ms apart
+    /// Nodes on one LAN, or at sites 25 ms apart
     #[arg(long, value_enum, default_value_t = Profile::Lan)]
     profile: Profile,
     /// Also inject a violation of each invariant, which the checker must find
@@ -100,7 +100,7 @@ struct Arguments {
     witness: bool,
     /// Instead of a series, check loss and takeover times on distant and pausing machines, or only the cases with this text
     #[arg(long, value_name = "TEXT", num_args = 0..=1, default_missing_value = "")]
-    #[arg(conflicts_with_all = ["seed", "witness"])]
+    #[arg(conflicts_with_all = ["seed", "profile", "witness"])]
     rented: Option<String>,
     /// Instead of a series, count the costs of a set-up, a rekey and a liveness check with this many IKE SAs
     #[arg(long, value_name = "SAS", num_args = 0..=1, default_missing_value = "10000")]

@@ -6,7 +6,7 @@
 //!   wan    25 ms                  24 s             330
 //! ```
 //!
-//! `fast` has the time scale of `lan`. The `wan` timeouts are eight times as long, so faults, client actions and the checker's deadlines are scaled
+//! The `wan` timeouts are eight times as long, so faults, client actions and the checker's deadlines are scaled
 //! equally. A simulated hour is far cheaper there, so these runs reach behaviour that occurs only every minute or hour.
 
 use std::sync::OnceLock;
@@ -17,7 +17,6 @@ use node_config::Timing;
 /// The `profile` setting of node.toml.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Profile {
-    Fast,
     Lan,
     Wan,
 }
@@ -35,7 +34,6 @@ impl Profile {
     /// Selects this profile. Call it before anything else.
     pub fn choose(self) {
         CHOSEN.get_or_init(|| match self {
-            Profile::Fast => Pace { timing: Timing::FAST, step_ms: 1, stretch: 1 },
             Profile::Lan => Pace { timing: Timing::LAN, step_ms: 1, stretch: 1 },
             Profile::Wan => Pace { timing: Timing::WAN, step_ms: 25, stretch: 8 },
         });

@@ -226,7 +226,6 @@ fn check_sources_and_simulate(run: &Run, options: Options) {
         run.step("simulated lasting faults", || simulate("--liveness --storm 4 --twice 0 --seeds 12"));
         run.step("simulated reboots", || REBOOT_RUNS.into_iter().try_for_each(simulate));
         run.step("simulated hosts", || simulate("--rented"));
-        run.step("simulated pauses with fast", || simulate("--profile fast --rented pauses"));
         run.step("simulation", || simulate("--storm 6 --twice 1 --seeds 50 --planted --mutants"));
     }
 }

@@ -78,8 +78,8 @@ pub struct SetupArgs {
     /// With --steering own behind a 1:1 NAT: the address at which clients reach this node
     #[arg(long, value_name = "IP")]
     pub public: Option<IpAddr>,
-    /// The timing profile, the same on all nodes: fast for dedicated machines, wan for distant sites, ci for overloaded machines [default: lan]
-    #[arg(long, value_name = "PROFILE", value_parser = ["lan", "fast", "wan", "ci"], hide_possible_values = true)]
+    /// The timing profile, the same on all nodes: wan for distant sites, ci for overloaded machines [default: lan]
+    #[arg(long, value_name = "PROFILE", value_parser = ["lan", "wan", "ci"], hide_possible_values = true)]
     pub timing: Option<String>,
     /// The DNS name or public address that clients use, for the gateway's certificate [default: --address]
     #[arg(long, value_name = "NAME", value_parser = plan::public_name)]

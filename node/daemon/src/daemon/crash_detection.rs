@@ -48,9 +48,8 @@ pub(super) struct Resources {
 /// Opens what is slow to close, and then the links.
 pub(super) async fn open_in_order(config: &NodeConfig, raft: &RaftRuntime) -> Result<Resources, StartError> {
     let (worker, reports) = start_datapath(config).await?;
-    // The expiry does not grow with the lease, so a shorter one would end forwarding at each brief pause.
-    let expiry = Duration::from_millis(config.timing.lease_ms.max(node_config::Timing::LAN.lease_ms));
-    let forwarder = config.interfaces.as_ref().map(|interfaces| Forwarder::open(&interfaces.tun, expiry));
+    let lease = Duration::from_millis(config.timing.lease_ms);
+    let forwarder = config.interfaces.as_ref().map(|interfaces| Forwarder::open(&interfaces.tun, lease));
     let (links, port) = listen(config, raft).await?;
     Ok(Resources { worker, reports, forwarder, links, port })
 }

@@ -27,7 +27,7 @@ use crate::failover::fencing::{FenceTable, ProbeClaim, ProbeStatus, VoterView};
 use crate::failover::hang::{Condition, HangDetector};
 use crate::failover::hold_down::{HoldDown, Loss};
 use crate::failover::judgement::{Judge, Observations};
-use crate::failover::lease_length::{LeaseLength, ROUNDS_KEPT};
+use crate::failover::lease_length::LeaseLength;
 use crate::failover::monitor::{OwnStatus, PeerMonitor};
 use crate::failover::pacing::Pacing;
 use crate::failover::probe::Probe;
@@ -36,6 +36,9 @@ use crate::failover::{takeover, witness};
 
 #[cfg(test)]
 mod tests;
+
+/// Number of rounds for which responses are still accepted. That bounds the round trip.
+const ROUNDS_KEPT: usize = 64;
 
 const RESPONSE_LEN: usize = 9;
 

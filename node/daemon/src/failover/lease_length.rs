@@ -27,9 +27,6 @@ mod tests;
 /// The longest lease. A restarted voter assumes that it has promised this, so it must never change.
 pub const CEILING_MS: u64 = 2_000;
 
-/// Number of rounds for which responses are still accepted. That bounds the round trip.
-pub(super) const ROUNDS_KEPT: usize = 64;
-
 /// The longest round trip for which the heartbeat and Raft still await a response.
 const ROUND_TRIP_MAX_MS: u64 = 900;
 
@@ -206,8 +203,7 @@ impl LeaseLength {
         self.report.cause = (wanted_ms > self.timing.lease_ms).then_some(cause);
         self.report.lease_ms = self.expiry.since(now);
         self.report.growth_ms = self.report.lease_ms - self.timing.lease_ms;
-        let awaited_ms = ROUND_TRIP_MAX_MS.min(ROUNDS_KEPT as u64 * self.timing.probe_ms);
-        self.report.reach_ms = (longest_ms - self.timing.probe_ms).min(awaited_ms);
+        self.report.reach_ms = (longest_ms - self.timing.probe_ms).min(ROUND_TRIP_MAX_MS);
     }
 
     /// Returns the lease that covers the distance, with a quarter for its variation, and as many lost probes as the profile.

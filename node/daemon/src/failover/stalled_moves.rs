@@ -3,16 +3,12 @@
 use std::collections::BTreeMap;
 
 use ipsec::types::Millis;
-use node_config::Timing;
 use raft::state::{NodeId, State};
 
 use crate::failover::placement::{self, LeaderView};
 
 /// Lease times without a moved segment after which a move has stalled: about a second in profile `lan`.
 const LEASES: u64 = 16;
-
-/// A shorter lease does not shorten the limit, which must outlast the retry of a failed move.
-const LEASE_MIN_MS: u64 = Timing::LAN.lease_ms;
 
 /// For each node that should be moving segments: how many it has, and since when.
 #[derive(Debug, Default)]
@@ -28,7 +24,7 @@ impl StalledMoves {
             let owned = state.segments().owned_by(node).count();
             let since =
                 before.get(&node).filter(|(count, _)| *count <= owned).map_or(now, |(_, since)| *since);
-            if now.since(since) >= LEASES * lease_ms.max(LEASE_MIN_MS) {
+            if now.since(since) >= LEASES * lease_ms {
                 stalled.push(node);
             } else {
                 self.0.insert(node, (owned, since));
