@@ -51,16 +51,15 @@ pub async fn run(
         senders: Vec::new(),
     };
     sync.routes.update(&gateway.load());
+    // The workers relay as soon as they know an owner, and the budget needs a state by then.
+    sync.share_state(cluster.state());
     let mut result = sync.sync_all(&cluster.state()).await;
     // The caller may have stopped waiting.
     let _ = filled.send(());
     // Treat the configuration already in force as a change.
     enforced.mark_changed();
-    let known = sync.worker.directory().known();
     while result.is_ok() {
-        let state = cluster.state();
-        let secrets = cookie_secrets(&state);
-        known.store(Some(Arc::new(Known { state, gateway: gateway.load().clone(), secrets })));
+        sync.share_state(cluster.state());
         result = tokio::select! {
             Ok(()) = enforced.changed() => {
                 if sync.routes.update(&gateway.load()) {
@@ -97,6 +96,13 @@ struct OwnerSync {
 }
 
 impl OwnerSync {
+    /// Replaces the state by which the relay's budget recognises real peers.
+    fn share_state(&self, state: Arc<State>) {
+        let secrets = cookie_secrets(&state);
+        let known = Known { state, gateway: self.gateway.load().clone(), secrets };
+        self.worker.directory().known().store(Some(Arc::new(known)));
+    }
+
     async fn sync_all(&mut self, state: &State) -> Result<(), Stopped> {
         self.sync_senders(state).await?;
         self.sync_owners(state, &Segment::all().collect::<Vec<_>>()).await?;
