@@ -454,7 +454,12 @@ impl Cluster {
             // The sender lives as long as `self`.
             _ = too_old.wait_for(Option::is_some) => String::new(),
         };
-        self.inner.cause().map_or(Fatal::Raft(why), Fatal::Store)
+        self.store_error().map_or(Fatal::Raft(why), Fatal::Store)
+    }
+
+    /// Returns the error of the log or the state that stops Raft, if there is one.
+    pub fn store_error(&self) -> Option<StoreError> {
+        self.inner.cause()
     }
 
     /// Stops Raft and waits until everything is on disk. The directory is unlocked when the last clone is dropped.

@@ -205,6 +205,7 @@ async fn run_daemon(
         }
         Opened::Member(cluster) => Some(cluster),
     };
+    let mut started = Ok(());
     if let Some((forwarder, (steering, mut routes))) = forwarder.zip(steering) {
         routes.persist_in(&daemon.config.data_dir);
         let context = forwarding::ForwardingContext {
@@ -218,13 +219,18 @@ async fn run_daemon(
             keepalive: daemon.forwarding.clone(),
         };
         daemon.spawn("forwarding", forwarding::run(forwarder, context, daemon.stop.subscribe()));
-        daemon.spawn_gateway_services(steering, routes, filter_requests, reports)?;
+        started = daemon.spawn_gateway_services(steering, routes, filter_requests, reports);
     } else {
         daemon.accept_configurations();
     }
-    daemon.spawn_services(member.is_some()).await?;
+    if started.is_ok() {
+        started = daemon.spawn_services(member.is_some()).await;
+    }
+    // Actors are running, so every exit must pass through `until_stopped`, which stops them.
     let mut ended = std::pin::pin!(daemon.until_stopped());
-    if let Some(cluster) = member {
+    if let Err(error) = started {
+        daemon.fail_start(error);
+    } else if let Some(cluster) = member {
         // Without a quorum this blocks, but the node must still answer queries and handle signals.
         tokio::select! {
             // `ended` reports a failure.

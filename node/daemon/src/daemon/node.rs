@@ -257,8 +257,12 @@ impl Node {
         self.member.set(ctx.cluster.clone());
         self.observe.clear(HealthCode::NotMember);
         let started = async { member::start(self, ctx, port?).await }.await;
-        self.start_failure.send_replace(started.clone().err());
-        started
+        started.inspect_err(|error| self.fail_start(error.clone()))
+    }
+
+    /// Ends `until_exit` with this error.
+    pub fn fail_start(&self, error: UserError) {
+        self.start_failure.send_replace(Some(error));
     }
 
     /// Waits until the process must end, or until `signal` requests it.
@@ -284,7 +288,11 @@ impl Node {
             },
             why = replaced => ExitReason::Replaced(why),
             why = reverted => ExitReason::Replaced(why),
-            Some(error) = start_failed => ExitReason::StartFailed(error),
+            // The store can fail the start before Raft has stopped.
+            Some(error) = start_failed => match self.cluster().and_then(|it| it.store_error()) {
+                Some(cause) => ExitReason::LogStopped(Fatal::Store(cause)),
+                None => ExitReason::StartFailed(error),
+            },
             reason = signal => reason,
             Ok(_) = left_cluster.wait_for(|left_cluster| *left_cluster) => ExitReason::LeftCluster,
         }

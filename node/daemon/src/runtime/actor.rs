@@ -9,7 +9,6 @@ use std::future::Future;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinError;
 
 /// The sending end of a mailbox.
 #[derive(Debug)]
@@ -58,8 +57,7 @@ where
 fn spawn_supervised(name: &'static str, stop: watch::Receiver<bool>, actor: BoxFuture<'static, ()>) {
     raft::task::spawn(async move {
         let result = tokio::spawn(actor).await;
-        // Only the end of the runtime cancels an actor, as after a failed start, whose reason is still to be printed.
-        if *stop.borrow() || result.as_ref().is_err_and(JoinError::is_cancelled) {
+        if *stop.borrow() {
             return;
         }
         let how = match result {

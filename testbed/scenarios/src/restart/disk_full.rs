@@ -28,18 +28,18 @@ fn disk_full(env: &TestEnv) -> Result {
     let full = (0..).find_map(|_| file.write_all(&[0; 4096]).err()).context("no write error")?;
     ensure!(full.kind() == ErrorKind::StorageFull, "filling the disk ended with {full}");
     let mut changes = 0;
-    let ended = loop {
+    loop {
         let text = connected.node.cli(&["config", "rollback", "1"])?;
         match text.code {
             Some(0) if changes < CHANGES_MAX => changes += 1,
             Some(0) => return Err("the node still accepts changes on a full disk".into()),
-            _ => break connected.node.wait_exit(Duration::from_secs(10))?,
+            _ => break,
         }
-    };
-    ensure!(ended.code() == Some(1), "the node exited with {ended}");
-    let last = exec::tail(&connected.node.log(), 4);
-    env.note(format_args!("after {changes} more changes the node logged:\n{last}"));
-    expect_text(&last, &["no space left on the disk of", "free space and restart"])?;
+    }
+    env.note(format_args!("the log's reserve held {changes} more changes"));
+    expect_exit_with_remedy(&mut connected.node)?;
+    connected.node.restart()?;
+    expect_exit_with_remedy(&mut connected.node).context("at a start")?;
 
     // The space is freed only when the file is closed.
     drop(file);
@@ -53,4 +53,10 @@ fn disk_full(env: &TestEnv) -> Result {
     ensure!(revision > u64::from(changes), "{changes} acknowledged changes, and the revision is {revision}");
     connected.node.stop()?;
     exec::run(Command::new("umount").arg(&data)).map(drop)
+}
+
+fn expect_exit_with_remedy(node: &mut Pontoon) -> Result {
+    let ended = node.wait_exit(Duration::from_secs(10))?;
+    ensure!(ended.code() == Some(1), "the node exited with {ended}");
+    expect_text(&exec::tail(&node.log(), 4), &["no space left on the disk of", "free space and restart"])
 }

@@ -7,6 +7,8 @@ pub(crate) mod disk_full;
 
 use std::collections::HashSet;
 
+use testbed_net::world::pontoon::METRICS;
+
 use crate::prelude::*;
 use crate::wire::check_capture;
 
@@ -17,9 +19,33 @@ scenarios! {
     "restart::kill_quickly" => |env| crash(env, &[1_000, 300, 300, 300]),
     /// an outage outlasts the Child SA's lifetime: the client gets a new one
     "restart::expired_child" => expired_child,
+    /// another process has the HTTP port: each start names it, and blames nothing else
+    "restart::port_in_use" => port_in_use,
 }
 
 const BYTES: u64 = 256 * MIB;
+
+/// The actors already run when the port is bound, so their end races with the error.
+fn port_in_use(env: &TestEnv) -> Result {
+    const STARTS: usize = 20;
+    let mut connected = Connected::new(env)?;
+    connected.node.stop()?;
+    let mark = connected.node.log().len();
+    let listener = connected.world.gateway.within(|| std::net::TcpListener::bind(METRICS))??;
+    for _ in 0..STARTS {
+        connected.node.restart()?;
+        connected.node.wait_exit(Duration::from_secs(30))?;
+    }
+    let log = connected.node.log().split_off(mark);
+    let reasons = log.matches(&format!("{METRICS} is in use")).count();
+    ensure!(reasons == STARTS, "{reasons} of {STARTS} starts name the port:\n{log}");
+    for unwanted in ["critical actor", "clean-up is incomplete"] {
+        ensure!(!log.contains(unwanted), "the node logged \"{unwanted}\":\n{log}");
+    }
+    drop(listener);
+    connected.node.restart_and_wait()?;
+    connected.ping()
+}
 
 /// Kills and restarts the node after each of the given uptimes.
 fn crash(env: &TestEnv, uptimes_ms: &[u64]) -> Result {
