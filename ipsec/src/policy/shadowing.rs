@@ -41,8 +41,39 @@ impl Gateway {
         &self,
         earlier: &Connection,
         later: &Connection,
-        others: impl Iterator<Item = &'a Connection>,
+        others: impl ExactSizeIterator<Item = &'a Connection>,
     ) -> bool {
+        // The first connection for an EAP name decides who verifies it. The login can go on to any with the same verifier.
+        let takes_credentials = || match (earlier.verifier(), later.verifier()) {
+            (Some(first), Some(second)) if first != second => match second {
+                Verifier::Gateway => !self.may_share_verifier(earlier, later, others),
+                // The server may return another name than the one for which it was chosen.
+                Verifier::Radius(_) => !self.may_share_verifier(earlier, later, self.connections.iter()),
+            },
+            _ => earlier.accepts_credentials_of(later),
+        };
+        self.precedes(earlier, later) && takes_credentials()
+    }
+
+    /// Returns whether one of `others` has the verifier of `later`, and can be chosen for a name in spite of `earlier`.
+    fn may_share_verifier<'a>(
+        &self,
+        earlier: &Connection,
+        later: &Connection,
+        mut others: impl ExactSizeIterator<Item = &'a Connection>,
+    ) -> bool {
+        let mut is_behind = false;
+        others.len() > COMPARED_MAX
+            || others.any(|it| {
+                is_behind |= self.matching != Matching::Best && it.name == earlier.name;
+                let is_hidden =
+                    || is_behind && self.precedes(earlier, it) && earlier.admits_identities_of(it);
+                it.name != later.name && it.verifier() == later.verifier() && !is_hidden()
+            })
+    }
+
+    /// Returns whether `earlier` is a candidate before `later` for every peer whose identity both admit.
+    fn precedes(&self, earlier: &Connection, later: &Connection) -> bool {
         let (own, other) = (&earlier.criteria, &later.criteria);
         let ranks_as_high = || {
             earlier.remote_address == later.remote_address
@@ -50,15 +81,6 @@ impl Gateway {
                 && earlier.local_id == later.local_id
                 // With EAP, the rank is that of the IKE identity, which the peer chooses apart from its name.
                 && (!later.remote_auth.is_eap() || earlier.names_as_closely_as(later))
-        };
-        // The first connection for an EAP name decides who verifies it. The login can go on to any with the same verifier.
-        let takes_credentials = || match (earlier.verifier(), later.verifier()) {
-            (Some(first), Some(second)) if first != second => match second {
-                Verifier::Gateway => !later.may_share_verifier(others),
-                // The server may return another name than the one for which it was chosen.
-                Verifier::Radius(_) => !later.may_share_verifier(self.connections.iter()),
-            },
-            _ => earlier.accepts_credentials_of(later),
         };
         earlier.remote_address.covers(&later.remote_address)
             && permits_all(&own.local_addresses, &other.local_addresses)
@@ -71,7 +93,6 @@ impl Gateway {
             && later.credential().is_none_or(|theirs| {
                 earlier.credential().is_some_and(|ours| ours.ca_key_hashes == theirs.ca_key_hashes)
             })
-            && takes_credentials()
     }
 }
 
@@ -89,11 +110,6 @@ impl Connection {
             Auth::Radius(servers) => Some(Verifier::Radius(&servers.name)),
             Auth::Psk | Auth::Certificate(_) => None,
         }
-    }
-
-    fn may_share_verifier<'a>(&self, others: impl Iterator<Item = &'a Connection>) -> bool {
-        let shares = |it: &Connection| it.name != self.name && it.verifier() == self.verifier();
-        others.enumerate().any(|(count, it)| count == COMPARED_MAX || shares(it))
     }
 
     fn names_as_closely_as(&self, later: &Connection) -> bool {

@@ -77,10 +77,11 @@ impl Gateway {
         user: Option<&'a ManagedUser>,
         has_certificate: bool,
     ) -> Vec<(&Connection, Peer<'a>)> {
-        let has_password = user.is_some() || self.password(id).is_some();
-        let has_key = user.is_none() && self.psk(id).is_some();
-        let is_external = !(has_password || has_key || has_certificate);
         let mut admitting: Vec<&Connection> = self.connections.iter().filter(|it| it.admits(id)).collect();
+        let takes_key = admitting.iter().any(|it| matches!(it.remote_auth, Auth::Psk));
+        let has_key = takes_key && user.is_none() && self.psk(id).is_some();
+        let has_password = user.is_some() || self.password(id).is_some();
+        let is_external = !(has_password || has_key || has_certificate);
         let has_type = |it: &Connection| it.remote_auth.trust_store().is_none() || it.admits_type(id);
         admitting.retain(|it| it.remote_auth.is_eap() || has_type(it));
         if self.matching == Matching::Best {
@@ -105,10 +106,14 @@ impl Gateway {
             Auth::Certificate(_) | Auth::Tls(_) => (has_certificate || is_external) && has_type(it),
             Auth::Radius(_) => is_external || has_password && first_eap == Some(&it.name),
         };
-        let peer = |connection: &Connection| Peer {
-            id: Some(id),
-            is_certified: connection.remote_auth.trust_store().is_some(),
-            groups: user.into_iter().flat_map(|it| &it.groups).map(String::as_str).collect(),
+        let peer = |connection: &Connection| {
+            // A RADIUS login shows no credential of the managed user.
+            let user = user.filter(|_| !matches!(connection.remote_auth, Auth::Radius(_)));
+            Peer {
+                id: Some(id),
+                is_certified: connection.remote_auth.trust_store().is_some(),
+                groups: user.into_iter().flat_map(|it| &it.groups).map(String::as_str).collect(),
+            }
         };
         selectable.iter().copied().filter(|it| has_credential(it)).map(|it| (it, peer(it))).collect()
     }

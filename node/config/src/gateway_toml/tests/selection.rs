@@ -222,6 +222,9 @@ fn only_completely_shadowed_connections_draw_a_warning() {
 
 #[test]
 fn check_and_access_follow_the_order_of_eap_methods() {
+    use ipsec::policy::{Auth, Identity, ManagedUser, UserName};
+    use ipsec::types::Millis;
+
     let connection = |name: &str| {
         let (method, keys) = match name {
             "local" => ("mschapv2", ""),
@@ -243,6 +246,8 @@ fn check_and_access_follow_the_order_of_eap_methods() {
         ("first", "radius local", "local", "radius", "radius"),
         ("first", "radius tls", "tls", "radius", "radius"),
         ("first", "local radius", "radius", "local", ""),
+        ("first", "radius bob local", "bob local", "radius", "radius"),
+        ("first", "local staff radius", "staff radius", "local", ""),
         ("first", "local tls", "", "local", "tls"),
         ("first", "bob radius local", "", "radius", "radius"),
         ("first", "corp staff radius", "", "", "corp staff"),
@@ -252,6 +257,7 @@ fn check_and_access_follow_the_order_of_eap_methods() {
         let text = format!(
             "version = 1\nselection = '{selection}'\nauthorities.a.file = 'corp-ca.pem'\n\
              secrets.anna = {{ ids = 'anna@corp.org', eap.file = 'corp.secret' }}\n\
+             secrets.unused = {{ ids = '*', psk.file = 'corp.secret' }}\n\
              radius.a = {{ servers = '10.0.0.1', secret.file = 'corp.secret' }}\n{}",
             String::from_iter(names.split(' ').map(connection))
         );
@@ -259,10 +265,18 @@ fn check_and_access_follow_the_order_of_eap_methods() {
         let found = gateway.connections.iter().enumerate().filter(|(at, _)| gateway.shadowing(*at).is_some());
         assert_eq!(Vec::from_iter(found.map(|(_, it)| &it.name[..])).join(" "), shadowed, "{names}");
         for (user, expected) in [("anna@corp.org", with_password), ("carl@corp.org", without)] {
-            let id = ipsec::policy::Identity::parse(user);
+            let id = Identity::parse(user);
             let logins = gateway.logins(&id, None, false);
             let usable = Vec::from_iter(logins.iter().map(|(it, _)| &it.name[..]));
             assert_eq!(usable.join(" "), expected, "{user} with {names}");
+        }
+        let id = Identity::parse("anna@corp.org");
+        let password = gateway.password(&id).unwrap().clone();
+        let mut user = ManagedUser::new(UserName::of_identity(&id), password, Millis(0));
+        user.groups.push("employees".into());
+        for (connection, peer) in gateway.logins(&id, Some(&user), false) {
+            let is_radius = matches!(connection.remote_auth, Auth::Radius(_));
+            assert_eq!(peer.groups.is_empty(), is_radius, "{} of {names}", connection.name);
         }
     }
 }
