@@ -49,6 +49,11 @@ fn sysctl_file(env: &TestEnv) -> Result {
     edges.iter().try_for_each(|edge| wait_healthy(cluster.node(*edge)))?;
     cluster.wait_rebalanced()?;
 
+    // The kernel sends redirects for packets between two tunnels if either key is set.
+    let keys = ["-n", "net.ipv4.conf.all.send_redirects", "net.ipv4.conf.pontoon0.send_redirects"];
+    let redirects = cluster.machine(edges[0]).run("sysctl", &keys)?;
+    ensure!(redirects.lines().eq(["0", "0"]), "the TUN device sends redirects: {redirects:?}");
+
     // Only the holder may use the service address in ARP, although the owner of the tunnel sends from it.
     let holder = cluster.holder()?;
     fixture.client.initiate(ALICE)?;
