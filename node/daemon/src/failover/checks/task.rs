@@ -327,7 +327,7 @@ fn describe_unreached((side, name): (&Side, &str)) -> Option<String> {
     let addresses = Vec::from_iter(side.unreached()?.iter().map(IpAddr::to_string)).join(", ");
     Some(format!(
         "{name}: no reply has ever arrived, although other gateways reach {addresses}: \
-         this port or theirs is miswired, or this node's pings are filtered"
+         this port or theirs is miswired (check the VLAN, and drain the miswired node), or this node's pings are filtered"
     ))
 }
 
