@@ -127,12 +127,12 @@ pub(super) async fn listen(
     let bind = async || {
         let (advertise, timing) = (config.advertise.clone(), config.timing.raft);
         let links = async move { TlsLinks::bind_all(advertise.first(), advertise.further(), &timing).await };
-        let links =
-            raft.run(links).await.map_err(|(address, source)| StartError::bind(address, "tcp", source))?;
-        links.announce();
-        Ok((links, open_port(config)?))
+        raft.run(links).await.map_err(|(address, source)| StartError::bind(address, "tcp", source))
     };
-    retry_while_in_use(bind).await
+    // Each has its own retry, because a listener stays bound when its links are dropped.
+    let links = retry_while_in_use(bind).await?;
+    links.announce();
+    Ok((links, retry_while_in_use(async || open_port(config)).await?))
 }
 
 pub(super) fn open_port(config: &NodeConfig) -> Result<mesh::MeshPort, StartError> {

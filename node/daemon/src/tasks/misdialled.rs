@@ -2,6 +2,7 @@
 //! They get no IKE response.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -31,8 +32,18 @@ pub async fn watch(
             Ok(mut own) => {
                 own.extend(inside.iter().filter(|it| !service.contains(it)));
                 watches.retain(|address, _| own.contains(address));
+                own.retain(|address| !watches.contains_key(address));
                 for address in own {
-                    watches.entry(address).or_insert_with(|| open(address));
+                    match InitWatch::open(address) {
+                        // The address has been removed since the reading.
+                        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {}
+                        opened => {
+                            if let Err(error) = &opened {
+                                tracing::warn!(%address, %error, "diagnose will not show peers that dial this address");
+                            }
+                            watches.insert(address, opened.ok());
+                        }
+                    }
                 }
             }
             Err(error) => tracing::debug!(%error, "cannot read the addresses of the outside device"),
@@ -46,14 +57,6 @@ pub async fn watch(
             }
         }
     }
-}
-
-fn open(address: IpAddr) -> Option<InitWatch> {
-    InitWatch::open(address)
-        .inspect_err(
-            |error| tracing::warn!(%address, %error, "diagnose will not show peers that dial this address"),
-        )
-        .ok()
 }
 
 async fn addresses(device: &str, service: &[IpAddr]) -> Result<Vec<IpAddr>, NetlinkError> {

@@ -7,6 +7,7 @@ pub(crate) mod disk_full;
 
 use std::collections::HashSet;
 
+use testbed_net::world::NODE;
 use testbed_net::world::pontoon::METRICS;
 
 use crate::prelude::*;
@@ -19,7 +20,7 @@ scenarios! {
     "restart::kill_quickly" => |env| crash(env, &[1_000, 300, 300, 300]),
     /// an outage outlasts the Child SA's lifetime: the client gets a new one
     "restart::expired_child" => expired_child,
-    /// another process has the HTTP port: each start names it, and blames nothing else
+    /// another process has one of the node's ports: each start names it, and blames nothing else
     "restart::port_in_use" => port_in_use,
 }
 
@@ -39,10 +40,16 @@ fn port_in_use(env: &TestEnv) -> Result {
     let log = connected.node.log().split_off(mark);
     let reasons = log.matches(&format!("{METRICS} is in use")).count();
     ensure!(reasons == STARTS, "{reasons} of {STARTS} starts name the port:\n{log}");
-    for unwanted in ["critical actor", "clean-up is incomplete"] {
+    for unwanted in ["critical actor", "clean-up is incomplete", "diagnose will not"] {
         ensure!(!log.contains(unwanted), "the node logged \"{unwanted}\":\n{log}");
     }
     drop(listener);
+
+    let socket = connected.world.gateway.within(|| std::net::UdpSocket::bind((NODE, 7400)))??;
+    connected.node.restart()?;
+    connected.node.wait_exit(Duration::from_secs(30))?;
+    expect_text(&exec::tail(&connected.node.log(), 5), &[&format!("udp port {NODE}:7400 is in use")])?;
+    drop(socket);
     connected.node.restart_and_wait()?;
     connected.ping()
 }
