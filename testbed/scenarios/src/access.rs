@@ -202,5 +202,10 @@ fn radius(env: &TestEnv) -> Result {
 
     node.apply(&toml.replace("'rules'", "'all'"))?;
     wait_no_sas(client, node, TIMEOUT)?;
-    expect_login_refused(client, node, "").context("without rules")
+    expect_login_refused(client, node, "").context("without rules")?;
+
+    // Disabling a managed user of the same name does not keep a name from RADIUS.
+    node.cli_ok(&["user", "add", BOB, "--generate"])?;
+    node.cli_ok(&["user", "disable", BOB])?;
+    expect_text(&node.cli_ok(&["access", BOB, "10.10.0.9:80"])?, &["allowed"])
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::{Peer, Rules};
 use crate::admission::is_covered;
-use crate::policy::{Auth, Connection, Gateway, Identity, ManagedUser, Matching, Selector};
+use crate::policy::{Auth, Connection, Gateway, Identity, ManagedUser, Matching, SecretKind, Selector};
 
 /// One destination that a peer may reach, or one network that may reach the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,11 +77,12 @@ impl Gateway {
         user: Option<&'a ManagedUser>,
         has_certificate: bool,
     ) -> Vec<(&Connection, Peer<'a>)> {
-        let mut admitting: Vec<&Connection> = self.connections.iter().filter(|it| it.admits(id)).collect();
-        let takes_key = admitting.iter().any(|it| matches!(it.remote_auth, Auth::Psk));
-        let has_key = takes_key && user.is_none() && self.psk(id).is_some();
         let has_password = user.is_some() || self.password(id).is_some();
-        let is_external = !(has_password || has_key || has_certificate);
+        let key = self.secret(SecretKind::Psk, &Identity::ANY, id).filter(|_| user.is_none());
+        // A key for every name says nothing about this one.
+        let has_own_key = key.is_some_and(|it| !self.matching.is_any(it.pattern));
+        let is_external = !(has_password || has_own_key || has_certificate);
+        let mut admitting: Vec<&Connection> = self.connections.iter().filter(|it| it.admits(id)).collect();
         let has_type = |it: &Connection| it.remote_auth.trust_store().is_none() || it.admits_type(id);
         admitting.retain(|it| it.remote_auth.is_eap() || has_type(it));
         if self.matching == Matching::Best {
@@ -102,7 +103,7 @@ impl Gateway {
         let first_eap = selectable.iter().find(|it| it.remote_auth.is_eap()).map(|it| &it.name);
         let has_credential = |it: &Connection| match it.remote_auth {
             Auth::Eap => has_password,
-            Auth::Psk => has_key,
+            Auth::Psk => key.is_some(),
             Auth::Certificate(_) | Auth::Tls(_) => (has_certificate || is_external) && has_type(it),
             Auth::Radius(_) => is_external || has_password && first_eap == Some(&it.name),
         };

@@ -132,13 +132,14 @@ impl Peers<'_> {
 
     /// Returns the memberships that a login would have.
     fn of_name(&self, id: &Identity, user: Option<&ManagedUser>, gateway: &Gateway) -> Memberships {
-        if user.is_some_and(|it| !it.is_active(self.utc)) {
-            return Memberships::new();
-        }
         let name = UserName::of_identity(id);
         let mut issued = self.state.certificates().of_user(&name);
         let has_certificate = issued.any(|it| it.revoked_at.is_none() && it.expires_at > self.utc.0 / 1_000);
-        let logins = gateway.logins(id, user, has_certificate);
+        let mut logins = gateway.logins(id, user, has_certificate);
+        if user.is_some_and(|it| !it.is_active(self.utc)) {
+            // The server alone decides a RADIUS login.
+            logins.retain(|(it, _)| matches!(it.remote_auth, Auth::Radius(_)));
+        }
         logins.iter().map(|(it, peer)| (it.name.clone(), gateway.access.permit(peer).groups())).collect()
     }
 }
