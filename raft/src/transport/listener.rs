@@ -15,19 +15,23 @@ const BACKLOG: i32 = 1024;
 /// At least one must be assigned to a device. The others may appear later, because a network manager removes the address
 /// of a device without a carrier, and a node must be able to start while a path is down.
 pub fn open_all(addresses: &[SocketAddr]) -> Result<Vec<TcpListener>, (SocketAddr, io::Error)> {
-    let opened: Vec<_> = addresses.iter().map(|address| open(*address, false)).collect();
-    let any_assigned = opened.iter().any(Result::is_ok);
-    let finish = |(address, opened): (&SocketAddr, io::Result<TcpListener>)| {
-        let opened = match opened {
-            Err(error) if any_assigned && error.kind() == io::ErrorKind::AddrNotAvailable => {
-                tracing::warn!(%address, "no device has this advertise address; its path is down until one has");
-                open(*address, true)
-            }
-            opened => opened,
-        };
-        opened.map_err(|error| (*address, error))
+    let is_unassigned = |opened: &io::Result<TcpListener>| {
+        opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
     };
-    addresses.iter().zip(opened).map(finish).collect()
+    let opened: Vec<_> = addresses.iter().map(|address| open(*address, false)).collect();
+    let (any_assigned, mut unassigned) = (!opened.iter().all(is_unassigned), Vec::new());
+    let finish = |(&address, mut opened): (&SocketAddr, io::Result<TcpListener>)| {
+        if any_assigned && is_unassigned(&opened) {
+            unassigned.push(address);
+            opened = open(address, true);
+        }
+        opened.map_err(|error| (address, error))
+    };
+    let listeners = addresses.iter().zip(opened).map(finish).collect::<Result<_, _>>()?;
+    for address in unassigned {
+        tracing::warn!(%address, "no device has this advertise address; its path is down until one has");
+    }
+    Ok(listeners)
 }
 
 fn open(address: SocketAddr, unassigned: bool) -> io::Result<TcpListener> {
@@ -57,7 +61,9 @@ mod tests {
 
         let (address, error) = open_all(&[unassigned]).unwrap_err();
         assert_eq!((address, error.kind()), (unassigned, io::ErrorKind::AddrNotAvailable));
-        let (address, error) = open_all(&[loopback, bound[1]]).unwrap_err();
-        assert_eq!((address, error.kind()), (bound[1], io::ErrorKind::AddrInUse));
+        for other in [loopback, unassigned] {
+            let (address, error) = open_all(&[other, bound[1]]).unwrap_err();
+            assert_eq!((address, error.kind()), (bound[1], io::ErrorKind::AddrInUse));
+        }
     }
 }
