@@ -37,7 +37,7 @@ pub struct Radius {
 impl Identity {
     /// Returns the identity of a user who only claims this name. It differs from that of the name's owner, so the two
     /// share no lease and no history, and every list and log shows the mark.
-    pub(crate) fn unverified(&self) -> Identity {
+    pub fn unverified(&self) -> Identity {
         Identity { kind: IdKind::Fqdn, data: format!("{UNVERIFIED}{self}").into_bytes() }
     }
 }

@@ -63,6 +63,11 @@ impl Radius {
         self.names_verified || method.is_some_and(looks_up_name)
     }
 
+    /// Returns true if some admitted method proves the user's name.
+    pub(crate) fn can_verify_names(&self) -> bool {
+        self.wanted_methods().into_iter().any(|method| self.verifies_name(Some(EapType(method))))
+    }
+
     /// Returns true if the groups and pools of a user who was accepted after `method` are that user's own. FreeRADIUS
     /// looks them up by the claimed name with EAP-TLS, but not with PEAP and TTLS.
     pub(crate) fn verifies_groups(&self, method: Option<EapType>) -> bool {

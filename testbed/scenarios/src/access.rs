@@ -207,5 +207,8 @@ fn radius(env: &TestEnv) -> Result {
     // Disabling a managed user of the same name does not keep a name from RADIUS.
     node.cli_ok(&["user", "add", BOB, "--generate"])?;
     node.cli_ok(&["user", "disable", BOB])?;
-    expect_text(&node.cli_ok(&["access", BOB, "10.10.0.9:80"])?, &["allowed"])
+    expect_text(
+        &node.cli_ok(&["access", BOB, "10.10.0.9:80"])?,
+        &["allowed", "with an account on the servers"],
+    )
 }

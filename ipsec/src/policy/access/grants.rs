@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use super::{Peer, Rules};
 use crate::admission::is_covered;
+use crate::policy::typed::RANK_EXACT;
 use crate::policy::{Auth, Connection, Gateway, Identity, ManagedUser, Matching, SecretKind, Selector};
 
 /// One destination that a peer may reach, or one network that may reach the peer.
@@ -69,8 +70,8 @@ impl Gateway {
 
     /// Returns the connections on which a peer that is not connected could log in, each with what it would prove.
     ///
-    /// Only credentials that the cluster knows count, if there are any: a connection for certificates or RADIUS often
-    /// admits every name. `has_certificate` is true if the cluster has issued one for the name.
+    /// A connection often admits every name. So if some connections name this one exactly, or take a credential that is
+    /// for it alone, only those count. `has_certificate` is true if the cluster has issued one for the name.
     pub fn logins<'a>(
         &self,
         id: &'a Identity,
@@ -78,13 +79,45 @@ impl Gateway {
         has_certificate: bool,
     ) -> Vec<(&Connection, Peer<'a>)> {
         let has_password = user.is_some() || self.password(id).is_some();
-        let key = self.secret(SecretKind::Psk, &Identity::ANY, id).filter(|_| user.is_none());
-        // A key for every name says nothing about this one.
-        let has_own_key = key.is_some_and(|it| !self.matching.is_any(it.pattern));
-        let is_external = !(has_password || has_own_key || has_certificate);
+        let key = self.secret(SecretKind::Psk, &Identity::ANY, id);
+        let mut possible = self.selectable(id);
+        possible.retain(|it| match it.remote_auth {
+            Auth::Eap => has_password,
+            Auth::Psk => key.is_some(),
+            Auth::Certificate(_) | Auth::Tls(_) => (has_certificate || user.is_none()) && it.admits_type(id),
+            Auth::Radius(_) => true,
+        });
+        let is_own = |it: &&Connection| {
+            let has_own_credential = match it.remote_auth {
+                Auth::Eap => true,
+                Auth::Psk => key.is_some_and(|key| key.of_peer == Some(RANK_EXACT)),
+                Auth::Certificate(_) | Auth::Tls(_) => has_certificate,
+                Auth::Radius(_) => false,
+            };
+            has_own_credential || it.peer_patterns().any(|it| it.rank(self.matching, id) == Some(RANK_EXACT))
+        };
+        if possible.iter().any(is_own) {
+            possible.retain(is_own);
+        }
+        let peer = |connection: &Connection| {
+            let user = user.filter(|_| connection.remote_auth.knows_managed_users());
+            let is_proven = match &connection.remote_auth {
+                Auth::Radius(radius) => radius.can_verify_names() && !connection.is_unverified(id),
+                _ => true,
+            };
+            Peer {
+                id: is_proven.then_some(id),
+                is_certified: connection.remote_auth.trust_store().is_some(),
+                groups: user.into_iter().flat_map(|it| &it.groups).map(String::as_str).collect(),
+            }
+        };
+        possible.into_iter().map(|it| (it, peer(it))).collect()
+    }
+
+    /// Returns the connections that admit `id`, without those whose peers an earlier one takes.
+    fn selectable(&self, id: &Identity) -> Vec<&Connection> {
         let mut admitting: Vec<&Connection> = self.connections.iter().filter(|it| it.admits(id)).collect();
-        let has_type = |it: &Connection| it.remote_auth.trust_store().is_none() || it.admits_type(id);
-        admitting.retain(|it| it.remote_auth.is_eap() || has_type(it));
+        admitting.retain(|it| !matches!(it.remote_auth, Auth::Certificate(_)) || it.admits_type(id));
         if self.matching == Matching::Best {
             admitting.sort_by_key(|it| Reverse(it.remote_id.rank(self.matching, id)));
         }
@@ -99,23 +132,13 @@ impl Gateway {
                 selectable.push(later);
             }
         }
-        // A local password does not keep a name from RADIUS, if that comes first.
-        let first_eap = selectable.iter().find(|it| it.remote_auth.is_eap()).map(|it| &it.name);
-        let has_credential = |it: &Connection| match it.remote_auth {
-            Auth::Eap => has_password,
-            Auth::Psk => key.is_some(),
-            Auth::Certificate(_) | Auth::Tls(_) => (has_certificate || is_external) && has_type(it),
-            Auth::Radius(_) => is_external || has_password && first_eap == Some(&it.name),
-        };
-        let peer = |connection: &Connection| {
-            // A RADIUS login shows no credential of the managed user.
-            let user = user.filter(|_| !matches!(connection.remote_auth, Auth::Radius(_)));
-            Peer {
-                id: Some(id),
-                is_certified: connection.remote_auth.trust_store().is_some(),
-                groups: user.into_iter().flat_map(|it| &it.groups).map(String::as_str).collect(),
-            }
-        };
-        selectable.iter().copied().filter(|it| has_credential(it)).map(|it| (it, peer(it))).collect()
+        selectable
+    }
+}
+
+impl<C> Auth<C> {
+    /// Returns true if a login can show a managed user's credential, and so has that user's groups and state.
+    pub fn knows_managed_users(&self) -> bool {
+        !matches!(self, Auth::Psk | Auth::Radius(_))
     }
 }

@@ -72,6 +72,9 @@ fn outer_name(env: &TestEnv) -> Result {
         expect_others("unverified:alice", count)?;
     }
     eventually(TIMEOUT, || expect_text(&node.cli_ok(&["sessions"])?, &["unverified:alice"]))?;
+    let anonymous = TunnelledUser { method: "TTLS", outer_name: "carol", name: BOB, password: BOB_PASSWORD };
+    anonymous.log_in(&world.client, &env.path("anonymous"), &root)?;
+    expect_text(&node.cli_ok(&["access", "carol"])?, &["connected as unverified:carol"])?;
 
     drop(server);
     let _server =

@@ -250,8 +250,8 @@ fn check_and_access_follow_the_order_of_eap_methods() {
         ("first", "local staff radius", "staff radius", "local", ""),
         ("first", "local tls", "", "local", "tls"),
         ("first", "bob radius local", "", "radius", "radius"),
-        ("first", "corp staff radius", "", "", "corp staff"),
-        ("best", "radius local preferred", "", "radius local", "radius preferred"),
+        ("first", "corp staff radius", "", "corp staff", "corp staff"),
+        ("best", "radius local preferred", "", "local", "radius preferred"),
         ("best", "local phones", "", "local phones", ""),
     ] {
         let text = format!(
@@ -278,5 +278,74 @@ fn check_and_access_follow_the_order_of_eap_methods() {
             let is_radius = matches!(connection.remote_auth, Auth::Radius(_));
             assert_eq!(peer.groups.is_empty(), is_radius, "{} of {names}", connection.name);
         }
+    }
+}
+
+#[test]
+fn access_counts_the_connections_that_are_meant_for_a_name() {
+    use ipsec::policy::{Identity, ManagedUser, UserName};
+    use ipsec::types::Millis;
+
+    let connection = |name: &str| {
+        let (auth, keys) = match name {
+            "site" => ("psk", "remote.id = 'anna@corp.org'"),
+            "certified" => ("cert", "remote.id = 'anna@corp.org'"),
+            "local" => ("eap-mschapv2", "remote.address = '192.0.2.50'"),
+            "radius" => ("eap-radius", ""),
+            "admins" => ("eap-radius", "remote.groups = 'admins'"),
+            "sales" => ("eap-radius", "remote.groups = 'sales'"),
+            auth => (auth, ""),
+        };
+        format!(
+            "[connections.{name}]\nlocal = {{ auth = 'cert', cert = 'gw.pem', key = 'gw.key' }}\n{keys}\n\
+             remote.auth = '{auth}'\nchildren.net = {{ local_ts = '10.10.0.0/24', remote_ts = '10.20.0.0/24' }}\n"
+        )
+    };
+    let id = Identity::parse("anna@corp.org");
+    let user = ManagedUser::new(UserName::of_identity(&id), PasswordHash::of("secret"), Millis(0));
+    // The connections, the `ids` of the key, and the logins of another peer and of a managed user.
+    for (names, ids, of_peer, of_user) in [
+        ("site radius cert", "*", "site", "site"),
+        ("certified radius", "*", "certified", "radius"),
+        ("psk radius cert", "anna@corp.org", "psk", "psk"),
+        ("psk radius cert", "*@corp.org", "psk radius cert", "psk radius"),
+        ("radius", "anna@corp.org", "radius", "radius"),
+        ("psk", "*", "psk", "psk"),
+        ("local radius psk", "*", "radius psk", "local"),
+        ("admins sales", "*", "admins sales", "admins sales"),
+    ] {
+        let text = format!(
+            "version = 1\nauthorities.a.file = 'corp-ca.pem'\nsecrets.key = {{ ids = '{ids}', psk.file = 'corp.secret' }}\n\
+             radius.a = {{ servers = '10.0.0.1', secret.file = 'corp.secret' }}\n{}",
+            String::from_iter(names.split(' ').map(connection))
+        );
+        let gateway = compile(&with_all_files(&text).with_dialect(Dialect::V3), 1).unwrap();
+        let found = [None, Some(&user)].map(|user| {
+            Vec::from_iter(gateway.logins(&id, user, false).iter().map(|(it, _)| &it.name[..])).join(" ")
+        });
+        assert_eq!(found, [of_peer, of_user], "{names} with a key for {ids}");
+    }
+}
+
+#[test]
+fn access_gives_an_unverified_name_no_groups() {
+    use ipsec::policy::Identity;
+
+    for (keys, name, is_member) in [
+        ("", "anna@corp.org", true),
+        ("", "unverified:anna@corp.org", false),
+        ("methods = ['eap-ttls']", "anna@corp.org", false),
+        ("methods = ['eap-ttls']\nnames_verified = true", "anna@corp.org", true),
+    ] {
+        let text = format!(
+            "version = 1\ngroups.staff.ids = '*@corp.org'\n[radius.a]\nservers = '10.0.0.1'\nsecret.file = 'corp.secret'\n{keys}\n\
+             [connections.staff]\nlocal = {{ auth = 'cert', cert = 'gw.pem', key = 'gw.key' }}\nremote.auth = 'eap-radius'\n\
+             access = 'rules'\nchildren.net = {{ local_ts = '10.10.0.0/24', remote_ts = '10.20.0.0/24' }}\n\
+             [access.all]\ngroups = 'staff'\nto = '10.10.0.0/24'\n"
+        );
+        let (gateway, id) =
+            (compile(&with_all_files(&text).with_dialect(Dialect::V3), 1).unwrap(), Identity::parse(name));
+        let groups = gateway.access.permit(&gateway.logins(&id, None, false)[0].1).groups();
+        assert_eq!(groups == ["staff"], is_member, "{name} with {keys}");
     }
 }

@@ -19,6 +19,7 @@ use node_control::config::blocking;
 use node_control::{ControlResult, Handle, call};
 use raft::state::{PeerText, State};
 
+use super::users::other_ways_in;
 use crate::daemon::Daemon;
 
 /// The connections of a peer, each with the peer's groups on it.
@@ -43,20 +44,31 @@ fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> Control
     let is_wanted = |it: &Selector| wanted.iter().flatten().any(|wanted| wanted.intersect(it).is_some());
     let (text, name) = (PeerText::new(&user), UserName::of_login(user.as_bytes()));
     let (managed, own) = (peers.state.users().get(&name), peers.state.records_of_user(&name));
+    let id =
+        managed.map(|it| it.name.identity()).or_else(|| gateway.matching.identity(&IdPattern(user.clone())));
     let tunnels = peers.state.records().filter(|record| own.contains(&record.spi) || text.matches(record));
     let mut memberships: Memberships = tunnels.flat_map(|record| peers.of_tunnel(record, gateway)).collect();
-    let (connected, mut notices) = (!memberships.is_empty(), Vec::new());
-    if !connected {
-        let typed = || gateway.matching.identity(&IdPattern(user.clone()));
-        let id = managed.map(|it| it.name.identity()).or_else(typed);
-        memberships = id.map(|id| peers.of_name(&id, managed, gateway)).unwrap_or_default();
+    let (mut connected, mut notices) = (!memberships.is_empty(), Vec::new());
+    if let Some(id) = id.filter(|_| !connected) {
+        memberships = peers.of_name(&id, managed, gateway);
+        // Any RADIUS user can claim a name, so such a tunnel stands only for a login that is expected there.
+        let unverified = id.unverified();
+        let tunnels = peers.state.records_of_peer(&unverified);
+        let mut claimed: Memberships = tunnels.flat_map(|record| peers.of_tunnel(record, gateway)).collect();
+        claimed.retain(|(name, _)| memberships.iter().any(|(expected, _)| expected == name));
+        if !claimed.is_empty() {
+            notices.push(format!(
+                "the peer is connected as {unverified}, which matches no group's ids; see names_verified"
+            ));
+            (memberships, connected) = (claimed, true);
+        }
     }
     match managed {
         Some(it) if !it.is_active(peers.utc) => {
             notices.push("the user is disabled or has expired".to_owned())
         }
         _ if !memberships.is_empty() => {}
-        Some(_) => notices.push("no connection admits the user".to_owned()),
+        Some(_) => notices.push("no connection takes the user's password or certificate".to_owned()),
         None => {
             let error = UserError::not_found(format!(
                 "there is no user {user:?}, and no connection admits that name"
@@ -64,14 +76,24 @@ fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> Control
             return Err(error.hint("pontoon user list"));
         }
     }
+    let counted: BTreeSet<&str> = memberships.iter().map(|(name, _)| name.as_str()).collect();
+    for (name, credential) in other_ways_in(gateway, &user).into_iter().filter(|_| !connected) {
+        let omitted = if counted.contains(name) { "" } else { "; the answer leaves that out" };
+        notices.push(format!("connection {name} admits {user} with {credential}{omitted}"));
+    }
     let unknown =
         managed.into_iter().flat_map(|it| &it.groups).filter(|group| !gateway.access.has_rule_for(group));
     notices.extend(unknown.map(|group| format!("no rule names the user's group {group}")));
     let mut connections = Vec::new();
     for (name, groups) in memberships {
         let Some(connection) = gateway.connection(&name) else { continue };
-        if !connected && matches!(connection.remote_auth, Auth::Radius(_)) {
+        if !connected && let Auth::Radius(radius) = &connection.remote_auth {
             notices.push(format!("on {name}, groups from RADIUS are known only while the user is connected"));
+            if !radius.names_verified && !groups.is_empty() {
+                notices.push(format!(
+                    "on {name}, a login with PEAP, TTLS or EAP-TLS lacks these groups; see names_verified"
+                ));
+            }
         }
         let mut grants = gateway.grants(connection, &groups);
         if wanted.is_some() {
@@ -137,8 +159,7 @@ impl Peers<'_> {
         let has_certificate = issued.any(|it| it.revoked_at.is_none() && it.expires_at > self.utc.0 / 1_000);
         let mut logins = gateway.logins(id, user, has_certificate);
         if user.is_some_and(|it| !it.is_active(self.utc)) {
-            // The server alone decides a RADIUS login.
-            logins.retain(|(it, _)| matches!(it.remote_auth, Auth::Radius(_)));
+            logins.retain(|(it, _)| !it.remote_auth.knows_managed_users());
         }
         logins.iter().map(|(it, peer)| (it.name.clone(), gateway.access.permit(peer).groups())).collect()
     }

@@ -57,22 +57,27 @@ impl<'a> PasswordConnections<'a> {
     }
 }
 
-/// Describes the connections that admit a name with credentials other than those of `pontoon user` and `pontoon pki`.
-pub(super) fn other_ways_in(gateway: &Gateway, name: &UserName) -> Vec<String> {
-    let describe = |connection: &Connection| {
-        let client = gateway.client_identities(connection, name.as_str())?;
+/// Returns the connections that admit a name with a credential other than those of `pontoon user` and `pontoon pki`,
+/// each with a description of that credential.
+pub(in crate::commands) fn other_ways_in<'a>(gateway: &'a Gateway, name: &str) -> Vec<(&'a str, String)> {
+    let describe = |(at, connection): (usize, &'a Connection)| {
+        let client = gateway.client_identities(connection, name)?;
         let credential = match &connection.remote_auth {
             Auth::Eap => return None,
             Auth::Psk => {
                 gateway.client_key(connection, &client).map(|_| "a pre-shared key of [secrets]".to_owned())?
             }
-            Auth::Radius(radius) => format!("an account on the servers of [radius.{}]", radius.name),
+            Auth::Radius(radius) => {
+                let groups = connection.criteria.groups.join(" or ");
+                let class = if groups.is_empty() { "" } else { " that has the Class " };
+                format!("an account on the servers of [radius.{}]{class}{groups}", radius.name)
+            }
             Auth::Certificate(trusted) | Auth::Tls(trusted) => trusts_others(gateway, trusted)
                 .then(|| "a certificate or key that the cluster did not issue".to_owned())?,
         };
-        Some(format!("connection {} still admits {name} with {credential}", connection.name))
+        gateway.shadowing(at).is_none().then_some((connection.name.as_str(), credential))
     };
-    gateway.connections.iter().filter_map(describe).collect()
+    gateway.connections.iter().enumerate().filter_map(describe).collect()
 }
 
 fn trusts_others(gateway: &Gateway, trusted: &TrustStore) -> bool {

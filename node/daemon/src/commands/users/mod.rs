@@ -22,7 +22,8 @@ use raft::state::limits::USERS_MAX;
 use raft::state::{ChangeUser, Command, Effect, Refusal, State, UserAction, UserSettings};
 use raft::{Cluster, ProposeError};
 
-use self::connections::{PasswordConnections, other_ways_in};
+use self::connections::PasswordConnections;
+pub(super) use self::connections::other_ways_in;
 use super::timestamp;
 use crate::cluster::propose::proposal_error;
 use crate::daemon::Daemon;
@@ -256,7 +257,9 @@ fn notices(
         });
     }
     if user.is_none_or(|user| user.end().is_some()) {
-        notices.extend(other_ways_in(gateway, name));
+        for (connection, credential) in other_ways_in(gateway, name.as_str()) {
+            notices.push(format!("connection {connection} still admits {name} with {credential}"));
+        }
         let others = state.records_of_peer(&identity).filter(|record| record.phase == Phase::Established);
         let others =
             others.filter(|it| it.managed_user().is_none() && state.certificates().of_sa(it).is_none());
