@@ -8,7 +8,7 @@ use super::typed::Typed;
 use super::{Auth, Connection, Gateway, IdPattern, IdPatterns, Identity, Matching};
 
 /// Connections that are compared from each list of the index, so that the cost is linear in the size of the file.
-const COMPARED_MAX: usize = 256;
+pub(super) const COMPARED_MAX: usize = 256;
 
 impl Gateway {
     /// Returns the first connection that shadows the one at position `at`. Requires the index.

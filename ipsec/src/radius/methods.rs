@@ -63,9 +63,9 @@ impl Radius {
         self.names_verified || method.is_some_and(looks_up_name)
     }
 
-    /// Returns true if some admitted method proves the user's name.
-    pub(crate) fn can_verify_names(&self) -> bool {
-        self.wanted_methods().into_iter().any(|method| self.verifies_name(Some(EapType(method))))
+    /// Returns for each admitted method whether it proves the user's name.
+    pub fn name_checks(&self) -> Vec<bool> {
+        self.wanted_methods().into_iter().map(|method| self.verifies_name(Some(EapType(method)))).collect()
     }
 
     /// Returns true if the groups and pools of a user who was accepted after `method` are that user's own. FreeRADIUS

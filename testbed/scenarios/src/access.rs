@@ -208,7 +208,7 @@ fn radius(env: &TestEnv) -> Result {
     node.cli_ok(&["user", "add", BOB, "--generate"])?;
     node.cli_ok(&["user", "disable", BOB])?;
     expect_text(
-        &node.cli_ok(&["access", BOB, "10.10.0.9:80"])?,
-        &["allowed", "with an account on the servers"],
+        &node.cli_ok(&["access", BOB])?,
+        &["disabled", "with an account on the servers", "not counted"],
     )
 }

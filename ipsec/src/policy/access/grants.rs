@@ -3,10 +3,15 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use crypto::certificate::{IssuerId, TrustStore};
+
 use super::{Peer, Rules};
 use crate::admission::is_covered;
+use crate::policy::shadowing::COMPARED_MAX;
 use crate::policy::typed::RANK_EXACT;
-use crate::policy::{Auth, Connection, Gateway, Identity, ManagedUser, Matching, SecretKind, Selector};
+use crate::policy::{
+    Auth, Connection, Gateway, IdKind, Identity, ManagedUser, Matching, SecretKind, Selector,
+};
 
 /// One destination that a peer may reach, or one network that may reach the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,39 +75,47 @@ impl Gateway {
 
     /// Returns the connections on which a peer that is not connected could log in, each with what it would prove.
     ///
-    /// A connection often admits every name. So if some connections name this one exactly, or take a credential that is
-    /// for it alone, only those count. `has_certificate` is true if the cluster has issued one for the name.
+    /// For a managed user, only that user's password and issued certificates count. For another name, the connections
+    /// count that name it exactly or take a credential that is for it alone, or else all that are possible. `issuers`
+    /// has the CAs from which the cluster has issued a valid certificate for the name.
     pub fn logins<'a>(
         &self,
         id: &'a Identity,
         user: Option<&'a ManagedUser>,
-        has_certificate: bool,
+        issuers: &[IssuerId],
     ) -> Vec<(&Connection, Peer<'a>)> {
         let has_password = user.is_some() || self.password(id).is_some();
-        let key = self.secret(SecretKind::Psk, &Identity::ANY, id);
-        let mut possible = self.selectable(id);
-        possible.retain(|it| match it.remote_auth {
+        let key = self.secret(SecretKind::Psk, &Identity::ANY, id).filter(|_| user.is_none());
+        let has_own_credential = |it: &Connection| match &it.remote_auth {
             Auth::Eap => has_password,
+            Auth::Psk => key.is_some_and(|key| key.of_peer == Some(RANK_EXACT)),
+            Auth::Certificate(trusted) | Auth::Tls(trusted) => {
+                it.admits_type(id)
+                    && trusted.certificates().iter().any(|ca| issuers.contains(&IssuerId::of(ca)))
+            }
+            Auth::Radius(_) => false,
+        };
+        let may_have_credential = |it: &Connection| match &it.remote_auth {
+            Auth::Eap => false,
             Auth::Psk => key.is_some(),
-            Auth::Certificate(_) | Auth::Tls(_) => (has_certificate || user.is_none()) && it.admits_type(id),
-            Auth::Radius(_) => true,
-        });
+            // The cluster does not record the subjects of its certificates.
+            Auth::Certificate(trusted) | Auth::Tls(trusted) => {
+                it.admits_type(id) && (id.kind == IdKind::Dn || self.trusts_others(trusted))
+            }
+            Auth::Radius(radius) => radius.name_checks().contains(&true) || it.admits(&id.unverified()),
+        };
+        let mut possible = self.selectable(id);
+        possible.retain(|it| has_own_credential(it) || user.is_none() && may_have_credential(it));
         let is_own = |it: &&Connection| {
-            let has_own_credential = match it.remote_auth {
-                Auth::Eap => true,
-                Auth::Psk => key.is_some_and(|key| key.of_peer == Some(RANK_EXACT)),
-                Auth::Certificate(_) | Auth::Tls(_) => has_certificate,
-                Auth::Radius(_) => false,
-            };
-            has_own_credential || it.peer_patterns().any(|it| it.rank(self.matching, id) == Some(RANK_EXACT))
+            has_own_credential(it)
+                || it.peer_patterns().any(|it| it.rank(self.matching, id) == Some(RANK_EXACT))
         };
         if possible.iter().any(is_own) {
             possible.retain(is_own);
         }
         let peer = |connection: &Connection| {
-            let user = user.filter(|_| connection.remote_auth.knows_managed_users());
             let is_proven = match &connection.remote_auth {
-                Auth::Radius(radius) => radius.can_verify_names() && !connection.is_unverified(id),
+                Auth::Radius(radius) => radius.name_checks().contains(&true) && !connection.is_unverified(id),
                 _ => true,
             };
             Peer {
@@ -114,8 +127,16 @@ impl Gateway {
         possible.into_iter().map(|it| (it, peer(it))).collect()
     }
 
+    /// Returns true if `trusted` accepts a certificate or key that the cluster has not issued.
+    pub fn trusts_others(&self, trusted: &TrustStore) -> bool {
+        let own = self.issuing_ca.as_ref().map(|ca| ca.id);
+        trusted.certificates().iter().any(|ca| Some(IssuerId::of(ca)) != own)
+            || !trusted.pinned().is_empty()
+            || !trusted.raw_keys().is_empty()
+    }
+
     /// Returns the connections that admit `id`, without those whose peers an earlier one takes.
-    fn selectable(&self, id: &Identity) -> Vec<&Connection> {
+    pub fn selectable(&self, id: &Identity) -> Vec<&Connection> {
         let mut admitting: Vec<&Connection> = self.connections.iter().filter(|it| it.admits(id)).collect();
         admitting.retain(|it| !matches!(it.remote_auth, Auth::Certificate(_)) || it.admits_type(id));
         if self.matching == Matching::Best {
@@ -128,17 +149,10 @@ impl Gateway {
                 let others = if self.matching == Matching::Best { &admitting[..] } else { &selectable[..at] };
                 self.takes_peers(earlier, later, others.iter().copied())
             };
-            if !selectable.iter().enumerate().any(takes_peers) {
+            if !selectable.iter().enumerate().take(COMPARED_MAX).any(takes_peers) {
                 selectable.push(later);
             }
         }
         selectable
-    }
-}
-
-impl<C> Auth<C> {
-    /// Returns true if a login can show a managed user's credential, and so has that user's groups and state.
-    pub fn knows_managed_users(&self) -> bool {
-        !matches!(self, Auth::Psk | Auth::Radius(_))
     }
 }

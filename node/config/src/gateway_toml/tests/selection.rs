@@ -1,6 +1,7 @@
 //! Tests for identities, selection, pools and secret files, in both dialects.
 
 use crypto::Secret;
+use crypto::certificate::IssuerId;
 use crypto::mschapv2::PasswordHash;
 use ipsec::policy::IdKind;
 
@@ -222,8 +223,7 @@ fn only_completely_shadowed_connections_draw_a_warning() {
 
 #[test]
 fn check_and_access_follow_the_order_of_eap_methods() {
-    use ipsec::policy::{Auth, Identity, ManagedUser, UserName};
-    use ipsec::types::Millis;
+    use ipsec::policy::Identity;
 
     let connection = |name: &str| {
         let (method, keys) = match name {
@@ -266,17 +266,9 @@ fn check_and_access_follow_the_order_of_eap_methods() {
         assert_eq!(Vec::from_iter(found.map(|(_, it)| &it.name[..])).join(" "), shadowed, "{names}");
         for (user, expected) in [("anna@corp.org", with_password), ("carl@corp.org", without)] {
             let id = Identity::parse(user);
-            let logins = gateway.logins(&id, None, false);
+            let logins = gateway.logins(&id, None, &[]);
             let usable = Vec::from_iter(logins.iter().map(|(it, _)| &it.name[..]));
             assert_eq!(usable.join(" "), expected, "{user} with {names}");
-        }
-        let id = Identity::parse("anna@corp.org");
-        let password = gateway.password(&id).unwrap().clone();
-        let mut user = ManagedUser::new(UserName::of_identity(&id), password, Millis(0));
-        user.groups.push("employees".into());
-        for (connection, peer) in gateway.logins(&id, Some(&user), false) {
-            let is_radius = matches!(connection.remote_auth, Auth::Radius(_));
-            assert_eq!(peer.groups.is_empty(), is_radius, "{} of {names}", connection.name);
         }
     }
 }
@@ -305,14 +297,13 @@ fn access_counts_the_connections_that_are_meant_for_a_name() {
     let user = ManagedUser::new(UserName::of_identity(&id), PasswordHash::of("secret"), Millis(0));
     // The connections, the `ids` of the key, and the logins of another peer and of a managed user.
     for (names, ids, of_peer, of_user) in [
-        ("site radius cert", "*", "site", "site"),
-        ("certified radius", "*", "certified", "radius"),
-        ("psk radius cert", "anna@corp.org", "psk", "psk"),
-        ("psk radius cert", "*@corp.org", "psk radius cert", "psk radius"),
-        ("radius", "anna@corp.org", "radius", "radius"),
-        ("psk", "*", "psk", "psk"),
+        ("site radius cert", "*", "site", ""),
+        ("certified radius", "*", "certified", ""),
+        ("psk radius cert", "anna@corp.org", "psk", ""),
+        ("psk radius cert", "*@corp.org", "psk radius cert", ""),
+        ("radius", "anna@corp.org", "radius", ""),
         ("local radius psk", "*", "radius psk", "local"),
-        ("admins sales", "*", "admins sales", "admins sales"),
+        ("admins sales", "*", "admins sales", ""),
     ] {
         let text = format!(
             "version = 1\nauthorities.a.file = 'corp-ca.pem'\nsecrets.key = {{ ids = '{ids}', psk.file = 'corp.secret' }}\n\
@@ -321,9 +312,15 @@ fn access_counts_the_connections_that_are_meant_for_a_name() {
         );
         let gateway = compile(&with_all_files(&text).with_dialect(Dialect::V3), 1).unwrap();
         let found = [None, Some(&user)].map(|user| {
-            Vec::from_iter(gateway.logins(&id, user, false).iter().map(|(it, _)| &it.name[..])).join(" ")
+            Vec::from_iter(gateway.logins(&id, user, &[]).iter().map(|(it, _)| &it.name[..])).join(" ")
         });
         assert_eq!(found, [of_peer, of_user], "{names} with a key for {ids}");
+
+        // An issued certificate counts only where its CA is trusted.
+        if let Some(trusted) = gateway.connection("cert").and_then(|it| it.remote_auth.trust_store()) {
+            let issuers = [IssuerId::of(&trusted.certificates()[0]), IssuerId([0; 32])];
+            assert_eq!(issuers.map(|it| gateway.logins(&id, Some(&user), &[it]).len()), [1, 0], "{names}");
+        }
     }
 }
 
@@ -345,7 +342,7 @@ fn access_gives_an_unverified_name_no_groups() {
         );
         let (gateway, id) =
             (compile(&with_all_files(&text).with_dialect(Dialect::V3), 1).unwrap(), Identity::parse(name));
-        let groups = gateway.access.permit(&gateway.logins(&id, None, false)[0].1).groups();
+        let groups = gateway.access.permit(&gateway.logins(&id, None, &[])[0].1).groups();
         assert_eq!(groups == ["staff"], is_member, "{name} with {keys}");
     }
 }

@@ -6,6 +6,7 @@ mod denied;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use crypto::certificate::IssuerId;
 use ipsec::admission;
 use ipsec::esp::flow::protocol::{TCP, UDP};
 use ipsec::policy::access::{Grant, Peer};
@@ -78,8 +79,8 @@ fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> Control
     }
     let counted: BTreeSet<&str> = memberships.iter().map(|(name, _)| name.as_str()).collect();
     for (name, credential) in other_ways_in(gateway, &user).into_iter().filter(|_| !connected) {
-        let omitted = if counted.contains(name) { "" } else { "; the answer leaves that out" };
-        notices.push(format!("connection {name} admits {user} with {credential}{omitted}"));
+        let omitted = if counted.contains(name) { "" } else { " (not counted above)" };
+        notices.push(format!("connection {name} would admit {user} with {credential}{omitted}"));
     }
     let unknown =
         managed.into_iter().flat_map(|it| &it.groups).filter(|group| !gateway.access.has_rule_for(group));
@@ -87,11 +88,14 @@ fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> Control
     let mut connections = Vec::new();
     for (name, groups) in memberships {
         let Some(connection) = gateway.connection(&name) else { continue };
-        if !connected && let Auth::Radius(radius) = &connection.remote_auth {
+        if !connected
+            && connection.has_rules
+            && let Auth::Radius(radius) = &connection.remote_auth
+        {
             notices.push(format!("on {name}, groups from RADIUS are known only while the user is connected"));
-            if !radius.names_verified && !groups.is_empty() {
+            if radius.name_checks().contains(&false) && gateway.access.patterns().next().is_some() {
                 notices.push(format!(
-                    "on {name}, a login with PEAP, TTLS or EAP-TLS lacks these groups; see names_verified"
+                    "on {name}, a name from PEAP, TTLS or EAP-TLS matches no group's ids; see names_verified"
                 ));
             }
         }
@@ -154,13 +158,13 @@ impl Peers<'_> {
 
     /// Returns the memberships that a login would have.
     fn of_name(&self, id: &Identity, user: Option<&ManagedUser>, gateway: &Gateway) -> Memberships {
-        let name = UserName::of_identity(id);
-        let mut issued = self.state.certificates().of_user(&name);
-        let has_certificate = issued.any(|it| it.revoked_at.is_none() && it.expires_at > self.utc.0 / 1_000);
-        let mut logins = gateway.logins(id, user, has_certificate);
         if user.is_some_and(|it| !it.is_active(self.utc)) {
-            logins.retain(|(it, _)| !it.remote_auth.knows_managed_users());
+            return Memberships::new();
         }
+        let name = UserName::of_identity(id);
+        let issued = self.state.certificates().of_user(&name);
+        let valid = issued.filter(|it| it.revoked_at.is_none() && it.expires_at > self.utc.0 / 1_000);
+        let logins = gateway.logins(id, user, &Vec::from_iter(valid.map(|it| IssuerId(it.issuer))));
         logins.iter().map(|(it, peer)| (it.name.clone(), gateway.access.permit(peer).groups())).collect()
     }
 }

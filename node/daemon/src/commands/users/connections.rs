@@ -1,8 +1,8 @@
 //! What the configuration means for a user: the addresses that can be fixed, and the connections that admit the name.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crypto::certificate::{IssuerId, TrustStore};
 use ipsec::policy::{Auth, Connection, Gateway, UserName};
 use node_api::error::UserError;
 use node_control::ControlResult;
@@ -60,7 +60,8 @@ impl<'a> PasswordConnections<'a> {
 /// Returns the connections that admit a name with a credential other than those of `pontoon user` and `pontoon pki`,
 /// each with a description of that credential.
 pub(in crate::commands) fn other_ways_in<'a>(gateway: &'a Gateway, name: &str) -> Vec<(&'a str, String)> {
-    let describe = |(at, connection): (usize, &'a Connection)| {
+    let mut selectable = BTreeMap::new();
+    let describe = |connection: &'a Connection| {
         let client = gateway.client_identities(connection, name)?;
         let credential = match &connection.remote_auth {
             Auth::Eap => return None,
@@ -72,17 +73,14 @@ pub(in crate::commands) fn other_ways_in<'a>(gateway: &'a Gateway, name: &str) -
                 let class = if groups.is_empty() { "" } else { " that has the Class " };
                 format!("an account on the servers of [radius.{}]{class}{groups}", radius.name)
             }
-            Auth::Certificate(trusted) | Auth::Tls(trusted) => trusts_others(gateway, trusted)
+            Auth::Certificate(trusted) | Auth::Tls(trusted) => gateway
+                .trusts_others(trusted)
                 .then(|| "a certificate or key that the cluster did not issue".to_owned())?,
         };
-        gateway.shadowing(at).is_none().then_some((connection.name.as_str(), credential))
+        let names = selectable.entry(client.authenticated).or_insert_with_key(|id| {
+            BTreeSet::from_iter(gateway.selectable(id).into_iter().map(|it| &it.name))
+        });
+        names.contains(&connection.name).then_some((connection.name.as_str(), credential))
     };
-    gateway.connections.iter().enumerate().filter_map(describe).collect()
-}
-
-fn trusts_others(gateway: &Gateway, trusted: &TrustStore) -> bool {
-    let own = gateway.issuing_ca.as_ref().map(|ca| ca.id);
-    trusted.certificates().iter().any(|ca| Some(IssuerId::of(ca)) != own)
-        || !trusted.pinned().is_empty()
-        || !trusted.raw_keys().is_empty()
+    gateway.connections.iter().filter_map(describe).collect()
 }

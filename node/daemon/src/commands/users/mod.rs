@@ -260,15 +260,18 @@ fn notices(
         for (connection, credential) in other_ways_in(gateway, name.as_str()) {
             notices.push(format!("connection {connection} still admits {name} with {credential}"));
         }
-        let others = state.records_of_peer(&identity).filter(|record| record.phase == Phase::Established);
-        let others =
-            others.filter(|it| it.managed_user().is_none() && state.certificates().of_sa(it).is_none());
-        let others = others.count() as u64;
-        if others > 0 {
-            let (tunnels, peer) = (counted(others, "tunnel"), shell_quoted(name.as_str()));
-            notices.push(format!(
-                "{name} still has {tunnels} with other credentials:  pontoon terminate --peer {peer}"
-            ));
+        for peer in [identity.clone(), identity.unverified()] {
+            let others = state.records_of_peer(&peer).filter(|record| record.phase == Phase::Established);
+            let others =
+                others.filter(|it| it.managed_user().is_none() && state.certificates().of_sa(it).is_none());
+            let others = others.count() as u64;
+            if others > 0 {
+                let (tunnels, peer) = (counted(others, "tunnel"), peer.to_string());
+                let quoted = shell_quoted(&peer);
+                notices.push(format!(
+                    "{peer} still has {tunnels} with other credentials:  pontoon terminate --peer {quoted}"
+                ));
+            }
         }
     }
     if user.is_some_and(|user| user.is_active(now))
