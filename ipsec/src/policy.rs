@@ -101,6 +101,8 @@ pub struct IssuingCa {
     /// Its name in `[authorities]`.
     pub authority: String,
     pub id: IssuerId,
+    /// The subjects of the CAs above it, in DER.
+    pub parents: Vec<Vec<u8>>,
     /// PEM.
     pub certificates: Secret,
     pub key: Secret,

@@ -142,6 +142,7 @@ fn removed_user(env: &TestEnv) -> Result {
         let connect = || client.swanctl(&["--initiate", "--ike", name, "--child", "net", "--timeout", "30"]);
         expect_exit(&node, &["user", "remove", user], NOT_FOUND, "pontoon pki revoke")?;
         node.cli_ok(&["user", "add", user, "--generate"])?;
+        expect_text(&node.cli_ok(&["access", user])?, &[&format!("connection {connection},")])?;
         for (command, revoked, cause) in
             [("disable", Value::Null, "user-disabled"), ("remove", json!([done["serial"]]), "cert-revoked")]
         {

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use crypto::certificate::{IssuerId, TrustStore};
+use crypto::certificate::{Certificate, IssuerId, TrustStore};
 
 use super::{Peer, Rules};
 use crate::admission::is_covered;
@@ -21,6 +21,17 @@ pub struct Grant<'a> {
     /// It is an entry of `from`.
     pub is_from: bool,
     pub selector: Selector,
+}
+
+/// How likely it is that a name logs in on a connection, which often admits every name.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fit {
+    /// It would need a certificate of the cluster's CA that has no record under this name.
+    Unrecorded,
+    /// It needs a credential that the cluster does not know, or one that is for many names.
+    Possible,
+    /// The connection or the credential is meant for this name.
+    Own,
 }
 
 impl Grant<'_> {
@@ -75,44 +86,41 @@ impl Gateway {
 
     /// Returns the connections on which a peer that is not connected could log in, each with what it would prove.
     ///
-    /// For a managed user, only that user's password and issued certificates count. For another name, the connections
-    /// count that name it exactly or take a credential that is for it alone, or else all that are possible. `issuers`
-    /// has the CAs from which the cluster has issued a valid certificate for the name.
+    /// For a managed user, only that user's password and issued certificates count. Of the connections that remain, those
+    /// with the best `Fit` are returned. `issuers` has the CAs of the valid certificates that the cluster has issued for
+    /// the name, and is `None` if it has never issued one.
     pub fn logins<'a>(
         &self,
         id: &'a Identity,
         user: Option<&'a ManagedUser>,
-        issuers: &[IssuerId],
+        issuers: Option<&[IssuerId]>,
     ) -> Vec<(&Connection, Peer<'a>)> {
         let has_password = user.is_some() || self.password(id).is_some();
-        let key = self.secret(SecretKind::Psk, &Identity::ANY, id).filter(|_| user.is_none());
-        let has_own_credential = |it: &Connection| match &it.remote_auth {
-            Auth::Eap => has_password,
-            Auth::Psk => key.is_some_and(|key| key.of_peer == Some(RANK_EXACT)),
-            Auth::Certificate(trusted) | Auth::Tls(trusted) => {
-                it.admits_type(id)
-                    && trusted.certificates().iter().any(|ca| issuers.contains(&IssuerId::of(ca)))
+        let key = self.secret(SecretKind::Psk, &Identity::ANY, id);
+        let fit = |it: &Connection| {
+            let rank = it.peer_patterns().filter_map(|it| it.rank(self.matching, id)).max();
+            let by_name = if rank == Some(RANK_EXACT) { Fit::Own } else { Fit::Possible };
+            match (&it.remote_auth, it.remote_auth.trust_store()) {
+                (Auth::Eap, _) => has_password.then_some(Fit::Own),
+                (_, Some(_)) if !it.admits_type(id) => None,
+                (_, Some(trusted)) if issuers.is_some_and(|it| self.trusts(trusted, it)) => Some(Fit::Own),
+                _ if user.is_some() => None,
+                // The records have no subjects.
+                (_, Some(trusted)) if self.trusts_others(trusted) || id.kind == IdKind::Dn => Some(by_name),
+                (_, Some(_)) => {
+                    issuers.is_none().then_some(if by_name == Fit::Own { by_name } else { Fit::Unrecorded })
+                }
+                (Auth::Radius(radius), _) => {
+                    (radius.name_checks().contains(&true) || it.admits(&id.unverified())).then_some(by_name)
+                }
+                _ => key.map(|key| {
+                    let is_narrow = it.peer_patterns().any(|it| !it.is_any(self.matching));
+                    if is_narrow || key.of_peer == Some(RANK_EXACT) { Fit::Own } else { Fit::Possible }
+                }),
             }
-            Auth::Radius(_) => false,
         };
-        let may_have_credential = |it: &Connection| match &it.remote_auth {
-            Auth::Eap => false,
-            Auth::Psk => key.is_some(),
-            // The cluster does not record the subjects of its certificates.
-            Auth::Certificate(trusted) | Auth::Tls(trusted) => {
-                it.admits_type(id) && (id.kind == IdKind::Dn || self.trusts_others(trusted))
-            }
-            Auth::Radius(radius) => radius.name_checks().contains(&true) || it.admits(&id.unverified()),
-        };
-        let mut possible = self.selectable(id);
-        possible.retain(|it| has_own_credential(it) || user.is_none() && may_have_credential(it));
-        let is_own = |it: &&Connection| {
-            has_own_credential(it)
-                || it.peer_patterns().any(|it| it.rank(self.matching, id) == Some(RANK_EXACT))
-        };
-        if possible.iter().any(is_own) {
-            possible.retain(is_own);
-        }
+        let fits = Vec::from_iter(self.selectable(id).into_iter().filter_map(|it| Some((fit(it)?, it))));
+        let best = fits.iter().map(|(fit, _)| *fit).max();
         let peer = |connection: &Connection| {
             let is_proven = match &connection.remote_auth {
                 Auth::Radius(radius) => radius.name_checks().contains(&true) && !connection.is_unverified(id),
@@ -124,7 +132,14 @@ impl Gateway {
                 groups: user.into_iter().flat_map(|it| &it.groups).map(String::as_str).collect(),
             }
         };
-        possible.into_iter().map(|it| (it, peer(it))).collect()
+        fits.into_iter().filter(|(fit, _)| Some(*fit) == best).map(|(_, it)| (it, peer(it))).collect()
+    }
+
+    /// Returns true if `trusted` has one of `issuers`, or a CA above the cluster's if that is one of them.
+    fn trusts(&self, trusted: &TrustStore, issuers: &[IssuerId]) -> bool {
+        let own = self.issuing_ca.as_ref().filter(|ca| issuers.contains(&ca.id));
+        let is_parent = |ca: &Certificate| own.is_some_and(|own| own.parents.contains(&ca.subject));
+        trusted.certificates().iter().any(|ca| issuers.contains(&IssuerId::of(ca)) || is_parent(ca))
     }
 
     /// Returns true if `trusted` accepts a certificate or key that the cluster has not issued.

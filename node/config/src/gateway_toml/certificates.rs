@@ -107,7 +107,9 @@ impl<'a> Compiler<'a> {
             refusals.extend(refused(certificates).into_iter().map(|peers| (peers, at.span.clone())));
             if let Some(ca) = key.and_then(|key| self.issuing_ca(&name, pem, &key, issuing_ca.as_deref())) {
                 revocations.mark_complete(ca.id);
-                issuing_ca = Some(Arc::new(ca));
+                let signed = certificates.iter().filter(|it| it.issuer != it.subject);
+                let parents = signed.map(|it| it.issuer.clone()).collect();
+                issuing_ca = Some(Arc::new(IssuingCa { parents, ..ca }));
             }
             ocsp.iter().for_each(|ocsp| ocsp.add_to(&mut sources, certificates));
             named.push(NamedCa { name: name.clone(), pem, has_crl: crl.is_some() });
@@ -162,6 +164,7 @@ impl<'a> Compiler<'a> {
         Some(IssuingCa {
             authority: name.to_owned(),
             id,
+            parents: Vec::new(),
             certificates: certificates.clone(),
             key: key.clone(),
             key_file: at.value.clone(),

@@ -5,6 +5,7 @@ use crypto::certificate::IssuerId;
 use crypto::mschapv2::PasswordHash;
 use ipsec::policy::IdKind;
 
+use super::certificates::ca::{Ca, Key};
 use super::certificates::{diagnose, with_all_files};
 use super::*;
 
@@ -266,7 +267,7 @@ fn check_and_access_follow_the_order_of_eap_methods() {
         assert_eq!(Vec::from_iter(found.map(|(_, it)| &it.name[..])).join(" "), shadowed, "{names}");
         for (user, expected) in [("anna@corp.org", with_password), ("carl@corp.org", without)] {
             let id = Identity::parse(user);
-            let logins = gateway.logins(&id, None, &[]);
+            let logins = gateway.logins(&id, None, None);
             let usable = Vec::from_iter(logins.iter().map(|(it, _)| &it.name[..]));
             assert_eq!(usable.join(" "), expected, "{user} with {names}");
         }
@@ -281,6 +282,7 @@ fn access_counts_the_connections_that_are_meant_for_a_name() {
     let connection = |name: &str| {
         let (auth, keys) = match name {
             "site" => ("psk", "remote.id = 'anna@corp.org'"),
+            "sites" => ("psk", "remote.id = '*@corp.org'"),
             "certified" => ("cert", "remote.id = 'anna@corp.org'"),
             "local" => ("eap-mschapv2", "remote.address = '192.0.2.50'"),
             "radius" => ("eap-radius", ""),
@@ -298,6 +300,7 @@ fn access_counts_the_connections_that_are_meant_for_a_name() {
     // The connections, the `ids` of the key, and the logins of another peer and of a managed user.
     for (names, ids, of_peer, of_user) in [
         ("site radius cert", "*", "site", ""),
+        ("sites radius", "*@corp.org", "sites", ""),
         ("certified radius", "*", "certified", ""),
         ("psk radius cert", "anna@corp.org", "psk", ""),
         ("psk radius cert", "*@corp.org", "psk radius cert", ""),
@@ -312,14 +315,18 @@ fn access_counts_the_connections_that_are_meant_for_a_name() {
         );
         let gateway = compile(&with_all_files(&text).with_dialect(Dialect::V3), 1).unwrap();
         let found = [None, Some(&user)].map(|user| {
-            Vec::from_iter(gateway.logins(&id, user, &[]).iter().map(|(it, _)| &it.name[..])).join(" ")
+            Vec::from_iter(gateway.logins(&id, user, None).iter().map(|(it, _)| &it.name[..])).join(" ")
         });
         assert_eq!(found, [of_peer, of_user], "{names} with a key for {ids}");
 
         // An issued certificate counts only where its CA is trusted.
         if let Some(trusted) = gateway.connection("cert").and_then(|it| it.remote_auth.trust_store()) {
             let issuers = [IssuerId::of(&trusted.certificates()[0]), IssuerId([0; 32])];
-            assert_eq!(issuers.map(|it| gateway.logins(&id, Some(&user), &[it]).len()), [1, 0], "{names}");
+            assert_eq!(
+                issuers.map(|it| gateway.logins(&id, Some(&user), Some(&[it])).len()),
+                [1, 0],
+                "{names}"
+            );
         }
     }
 }
@@ -342,7 +349,50 @@ fn access_gives_an_unverified_name_no_groups() {
         );
         let (gateway, id) =
             (compile(&with_all_files(&text).with_dialect(Dialect::V3), 1).unwrap(), Identity::parse(name));
-        let groups = gateway.access.permit(&gateway.logins(&id, None, &[])[0].1).groups();
+        let groups = gateway.access.permit(&gateway.logins(&id, None, None)[0].1).groups();
         assert_eq!(groups == ["staff"], is_member, "{name} with {keys}");
+    }
+}
+
+#[test]
+fn access_follows_the_certificates_of_the_built_in_ca() {
+    use ipsec::policy::Identity;
+
+    let root = Ca::root("corp");
+    let (own, other) = (root.intermediate("vpn", |_| {}), Ca::root("other"));
+    let (server, ca_key) =
+        (root.issue("gateway", &["gw.example.org"], Key::P256), own.issuer().key().serialize_pem());
+    let files = [
+        ("corp.pem", &*root.certificate),
+        ("other.pem", &other.certificate),
+        ("vpn.pem", &own.certificate),
+        ("vpn.key", &ca_key),
+        ("gw.pem", &server.certificate),
+        ("gw.key", &server.key),
+    ];
+    // The connections, each named after its CA, and the logins with a valid certificate, without any, and with a revoked one.
+    for (names, expected) in [
+        ("vpn", ["vpn", "vpn", ""]),
+        ("other corp", ["corp", "other corp", "other corp"]),
+        ("vpn other", ["vpn", "other", "other"]),
+    ] {
+        let connection = |name| {
+            format!(
+                "[connections.{name}]\nlocal = {{ auth = 'cert', cert = 'gw.pem', key = 'gw.key' }}\n\
+                 remote = {{ auth = 'cert', authority = '{name}' }}\n\
+                 children.net = {{ local_ts = '10.10.0.0/24', remote_ts = '10.20.0.0/24' }}\n"
+            )
+        };
+        let text = format!(
+            "version = 1\n[authorities]\ncorp.file = 'corp.pem'\nother.file = 'other.pem'\n\
+             vpn = {{ file = 'vpn.pem', key = 'vpn.key' }}\n{}",
+            String::from_iter(names.split(' ').map(connection))
+        );
+        let gateway = compile(&certificates::source(&text, &files).with_dialect(Dialect::V3), 1).unwrap();
+        let (id, issuers) = (Identity::parse("anna@corp.org"), [gateway.issuing_ca.as_ref().unwrap().id]);
+        let found = [Some(&issuers[..]), None, Some(&[])].map(|issuers| {
+            Vec::from_iter(gateway.logins(&id, None, issuers).iter().map(|(it, _)| &it.name[..])).join(" ")
+        });
+        assert_eq!(found, expected, "{names}");
     }
 }

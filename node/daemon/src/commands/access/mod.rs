@@ -3,7 +3,7 @@
 pub(super) mod changes;
 mod denied;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use crypto::certificate::IssuerId;
@@ -162,9 +162,24 @@ impl Peers<'_> {
             return Memberships::new();
         }
         let name = UserName::of_identity(id);
-        let issued = self.state.certificates().of_user(&name);
-        let valid = issued.filter(|it| it.revoked_at.is_none() && it.expires_at > self.utc.0 / 1_000);
-        let logins = gateway.logins(id, user, &Vec::from_iter(valid.map(|it| IssuerId(it.issuer))));
-        logins.iter().map(|(it, peer)| (it.name.clone(), gateway.access.permit(peer).groups())).collect()
+        let mut issued = Vec::from_iter(self.state.certificates().of_user(&name));
+        if user.is_none() {
+            let of_gateways = self.state.certificates().iter().filter(|it| it.is_gateway);
+            issued.extend(of_gateways.filter(|it| it.name.eq_ignore_ascii_case(name.as_str())));
+        }
+        let valid = issued.iter().filter(|it| it.revoked_at.is_none() && it.expires_at > self.utc.0 / 1_000);
+        let issuers = Vec::from_iter(valid.map(|it| IssuerId(it.issuer)));
+        // A connection may admit a user's certificate only by its subject.
+        let certified = issued.first().filter(|_| user.is_some());
+        let subject = certified
+            .and_then(|own| gateway.connections.iter().find_map(|it| it.client_by_subject(&own.name)));
+        let mut memberships = BTreeMap::new();
+        for id in subject.iter().map(|it| &it.authenticated).chain([id]) {
+            let logins = gateway.logins(id, user, (!issued.is_empty()).then_some(&issuers[..]));
+            memberships.extend(
+                logins.iter().map(|(it, peer)| (it.name.clone(), gateway.access.permit(peer).groups())),
+            );
+        }
+        memberships.into_iter().collect()
     }
 }
