@@ -159,6 +159,8 @@ fn removed_user(env: &TestEnv) -> Result {
             eventually(TIMEOUT, || expect_text(&node.cli_ok(&["diagnose", user])?, &[cause]))?;
         }
     }
+    expect_exit(&node, &["access", "carol@tls.org"], NOT_FOUND, "revoked")?;
+    expect_text(&node.cli_ok(&["access", "dora@tls.org"])?, &["connection tls would admit", "no record"])?;
     node.cli_ok(&["user", "add", "branch", "--generate"])?;
     for command in ["disable", "remove"] {
         expect_text(

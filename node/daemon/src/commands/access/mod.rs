@@ -18,7 +18,7 @@ use node_api::error::UserError;
 use node_config::networks::{selector, selector_text};
 use node_control::config::blocking;
 use node_control::{ControlResult, Handle, call};
-use raft::state::{PeerText, State};
+use raft::state::{IssuedCertificate, PeerText, State};
 
 use super::users::other_ways_in;
 use crate::daemon::Daemon;
@@ -50,8 +50,16 @@ fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> Control
     let tunnels = peers.state.records().filter(|record| own.contains(&record.spi) || text.matches(record));
     let mut memberships: Memberships = tunnels.flat_map(|record| peers.of_tunnel(record, gateway)).collect();
     let (mut connected, mut notices) = (!memberships.is_empty(), Vec::new());
+    let (has_records, mut ways_in) =
+        (!peers.issued(&name, managed).is_empty(), other_ways_in(gateway, &user));
     if let Some(id) = id.filter(|_| !connected) {
         memberships = peers.of_name(&id, managed, gateway);
+        if !has_records && (managed.is_none() || memberships.is_empty()) {
+            let mut own_ca = gateway.selectable(&id);
+            own_ca.retain(|it| it.remote_auth.trust_store().is_some_and(|it| !gateway.trusts_others(it)));
+            let credential = "a certificate of the cluster's CA, which has no record of one";
+            ways_in.extend(own_ca.iter().map(|it| (it.name.as_str(), credential.to_owned())));
+        }
         // Any RADIUS user can claim a name, so such a tunnel stands only for a login that is expected there.
         let unverified = id.unverified();
         let tunnels = peers.state.records_of_peer(&unverified);
@@ -74,11 +82,16 @@ fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> Control
             let error = UserError::not_found(format!(
                 "there is no user {user:?}, and no connection admits that name"
             ));
-            return Err(error.hint("pontoon user list"));
+            return Err(match has_records {
+                true => error
+                    .why("its certificates are revoked, expired or not accepted")
+                    .hint("pontoon pki list"),
+                false => error.hint("pontoon user list"),
+            });
         }
     }
     let counted: BTreeSet<&str> = memberships.iter().map(|(name, _)| name.as_str()).collect();
-    for (name, credential) in other_ways_in(gateway, &user).into_iter().filter(|_| !connected) {
+    for (name, credential) in ways_in.into_iter().filter(|_| !connected) {
         let omitted = if counted.contains(name) { "" } else { " (not counted above)" };
         notices.push(format!("connection {name} would admit {user} with {credential}{omitted}"));
     }
@@ -156,17 +169,22 @@ impl Peers<'_> {
         [(connection.name.clone(), gateway.access.permit(&peer).groups())].into()
     }
 
+    /// Returns the recorded certificates of a name. Those of a site do not belong to a managed user.
+    fn issued(&self, name: &UserName, user: Option<&ManagedUser>) -> Vec<&IssuedCertificate> {
+        let mut issued = Vec::from_iter(self.state.certificates().of_user(name));
+        if user.is_none() {
+            let of_gateways = self.state.certificates().iter().filter(|it| it.is_gateway);
+            issued.extend(of_gateways.filter(|it| it.name.eq_ignore_ascii_case(name.as_str())));
+        }
+        issued
+    }
+
     /// Returns the memberships that a login would have.
     fn of_name(&self, id: &Identity, user: Option<&ManagedUser>, gateway: &Gateway) -> Memberships {
         if user.is_some_and(|it| !it.is_active(self.utc)) {
             return Memberships::new();
         }
-        let name = UserName::of_identity(id);
-        let mut issued = Vec::from_iter(self.state.certificates().of_user(&name));
-        if user.is_none() {
-            let of_gateways = self.state.certificates().iter().filter(|it| it.is_gateway);
-            issued.extend(of_gateways.filter(|it| it.name.eq_ignore_ascii_case(name.as_str())));
-        }
+        let issued = self.issued(&UserName::of_identity(id), user);
         let valid = issued.iter().filter(|it| it.revoked_at.is_none() && it.expires_at > self.utc.0 / 1_000);
         let issuers = Vec::from_iter(valid.map(|it| IssuerId(it.issuer)));
         // A connection may admit a user's certificate only by its subject.
