@@ -9,10 +9,12 @@
 //! only the numbers of its groups.
 
 mod grants;
+mod logins;
 mod lookup;
 mod peer;
 
 pub use grants::Grant;
+pub use logins::Issued;
 pub(crate) use lookup::Target;
 pub use peer::Peer;
 

@@ -29,6 +29,8 @@ pub(super) struct Tables {
     pub named: PatternIndex,
     /// The connections that accept any identity.
     pub unnamed: AddressIndex,
+    /// The connections that can admit an authenticated identity for which `named` does not return them.
+    pub any_name: Vec<usize>,
     /// One connection for each set of proposals, CAs and `encap`. IKE_SA_INIT needs no more.
     pub offers: AddressIndex,
     /// One connection for each way to start EAP, among those that `named` finds only by a user name.
@@ -106,7 +108,11 @@ impl Tables {
 
         let is_named = |patterns: &&IdPatterns| !patterns.is_any(matching);
         let by_id_i = Some(&new.remote_id).filter(is_named);
-        match by_id_i.or(new.criteria.eap_id.as_ref().filter(is_named)) {
+        let names = by_id_i.or(new.criteria.eap_id.as_ref().filter(is_named));
+        if !new.peer_patterns().any(|it| Some(it) == names) {
+            self.any_name.push(at);
+        }
+        match names {
             Some(patterns) => patterns.0.iter().for_each(|pattern| self.named.add(at, pattern, matching)),
             None => self.unnamed.add(at, all, |_| false),
         }

@@ -8,6 +8,7 @@ use super::*;
 pub mod certificates;
 mod containers;
 mod eap_tls;
+mod logins;
 mod passwords;
 mod paths;
 mod radius;

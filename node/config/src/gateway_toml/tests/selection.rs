@@ -1,11 +1,9 @@
 //! Tests for identities, selection, pools and secret files, in both dialects.
 
 use crypto::Secret;
-use crypto::certificate::IssuerId;
 use crypto::mschapv2::PasswordHash;
 use ipsec::policy::IdKind;
 
-use super::certificates::ca::{Ca, Key};
 use super::certificates::{diagnose, with_all_files};
 use super::*;
 
@@ -271,128 +269,5 @@ fn check_and_access_follow_the_order_of_eap_methods() {
             let usable = Vec::from_iter(logins.iter().map(|(it, _)| &it.name[..]));
             assert_eq!(usable.join(" "), expected, "{user} with {names}");
         }
-    }
-}
-
-#[test]
-fn access_counts_the_connections_that_are_meant_for_a_name() {
-    use ipsec::policy::{Identity, ManagedUser, UserName};
-    use ipsec::types::Millis;
-
-    let connection = |name: &str| {
-        let (auth, keys) = match name {
-            "site" => ("psk", "remote.id = 'anna@corp.org'"),
-            "sites" => ("psk", "remote.id = '*@corp.org'"),
-            "certified" => ("cert", "remote.id = 'anna@corp.org'"),
-            "local" => ("eap-mschapv2", "remote.address = '192.0.2.50'"),
-            "radius" => ("eap-radius", ""),
-            "admins" => ("eap-radius", "remote.groups = 'admins'"),
-            "sales" => ("eap-radius", "remote.groups = 'sales'"),
-            auth => (auth, ""),
-        };
-        format!(
-            "[connections.{name}]\nlocal = {{ auth = 'cert', cert = 'gw.pem', key = 'gw.key' }}\n{keys}\n\
-             remote.auth = '{auth}'\nchildren.net = {{ local_ts = '10.10.0.0/24', remote_ts = '10.20.0.0/24' }}\n"
-        )
-    };
-    let id = Identity::parse("anna@corp.org");
-    let user = ManagedUser::new(UserName::of_identity(&id), PasswordHash::of("secret"), Millis(0));
-    // The connections, the `ids` of the key, and the logins of another peer and of a managed user.
-    for (names, ids, of_peer, of_user) in [
-        ("site radius cert", "*", "site", ""),
-        ("sites radius", "*@corp.org", "sites", ""),
-        ("certified radius", "*", "certified", ""),
-        ("psk radius cert", "anna@corp.org", "psk", ""),
-        ("psk radius cert", "*@corp.org", "psk radius cert", ""),
-        ("radius", "anna@corp.org", "radius", ""),
-        ("local radius psk", "*", "radius psk", "local"),
-        ("admins sales", "*", "admins sales", ""),
-    ] {
-        let text = format!(
-            "version = 1\nauthorities.a.file = 'corp-ca.pem'\nsecrets.key = {{ ids = '{ids}', psk.file = 'corp.secret' }}\n\
-             radius.a = {{ servers = '10.0.0.1', secret.file = 'corp.secret' }}\n{}",
-            String::from_iter(names.split(' ').map(connection))
-        );
-        let gateway = compile(&with_all_files(&text).with_dialect(Dialect::V3), 1).unwrap();
-        let found = [None, Some(&user)].map(|user| {
-            Vec::from_iter(gateway.logins(&id, user, None).iter().map(|(it, _)| &it.name[..])).join(" ")
-        });
-        assert_eq!(found, [of_peer, of_user], "{names} with a key for {ids}");
-
-        // An issued certificate counts only where its CA is trusted.
-        if let Some(trusted) = gateway.connection("cert").and_then(|it| it.remote_auth.trust_store()) {
-            let issuers = [IssuerId::of(&trusted.certificates()[0]), IssuerId([0; 32])];
-            assert_eq!(
-                issuers.map(|it| gateway.logins(&id, Some(&user), Some(&[it])).len()),
-                [1, 0],
-                "{names}"
-            );
-        }
-    }
-}
-
-#[test]
-fn access_gives_an_unverified_name_no_groups() {
-    use ipsec::policy::Identity;
-
-    for (keys, name, is_member) in [
-        ("", "anna@corp.org", true),
-        ("", "unverified:anna@corp.org", false),
-        ("methods = ['eap-ttls']", "anna@corp.org", false),
-        ("methods = ['eap-ttls']\nnames_verified = true", "anna@corp.org", true),
-    ] {
-        let text = format!(
-            "version = 1\ngroups.staff.ids = '*@corp.org'\n[radius.a]\nservers = '10.0.0.1'\nsecret.file = 'corp.secret'\n{keys}\n\
-             [connections.staff]\nlocal = {{ auth = 'cert', cert = 'gw.pem', key = 'gw.key' }}\nremote.auth = 'eap-radius'\n\
-             access = 'rules'\nchildren.net = {{ local_ts = '10.10.0.0/24', remote_ts = '10.20.0.0/24' }}\n\
-             [access.all]\ngroups = 'staff'\nto = '10.10.0.0/24'\n"
-        );
-        let (gateway, id) =
-            (compile(&with_all_files(&text).with_dialect(Dialect::V3), 1).unwrap(), Identity::parse(name));
-        let groups = gateway.access.permit(&gateway.logins(&id, None, None)[0].1).groups();
-        assert_eq!(groups == ["staff"], is_member, "{name} with {keys}");
-    }
-}
-
-#[test]
-fn access_follows_the_certificates_of_the_built_in_ca() {
-    use ipsec::policy::Identity;
-
-    let root = Ca::root("corp");
-    let (own, other) = (root.intermediate("vpn", |_| {}), Ca::root("other"));
-    let (server, ca_key) =
-        (root.issue("gateway", &["gw.example.org"], Key::P256), own.issuer().key().serialize_pem());
-    let files = [
-        ("corp.pem", &*root.certificate),
-        ("other.pem", &other.certificate),
-        ("vpn.pem", &own.certificate),
-        ("vpn.key", &ca_key),
-        ("gw.pem", &server.certificate),
-        ("gw.key", &server.key),
-    ];
-    // The connections, each named after its CA, and the logins with a valid certificate, without any, and with a revoked one.
-    for (names, expected) in [
-        ("vpn", ["vpn", "vpn", ""]),
-        ("other corp", ["corp", "other corp", "other corp"]),
-        ("vpn other", ["vpn", "other", "other"]),
-    ] {
-        let connection = |name| {
-            format!(
-                "[connections.{name}]\nlocal = {{ auth = 'cert', cert = 'gw.pem', key = 'gw.key' }}\n\
-                 remote = {{ auth = 'cert', authority = '{name}' }}\n\
-                 children.net = {{ local_ts = '10.10.0.0/24', remote_ts = '10.20.0.0/24' }}\n"
-            )
-        };
-        let text = format!(
-            "version = 1\n[authorities]\ncorp.file = 'corp.pem'\nother.file = 'other.pem'\n\
-             vpn = {{ file = 'vpn.pem', key = 'vpn.key' }}\n{}",
-            String::from_iter(names.split(' ').map(connection))
-        );
-        let gateway = compile(&certificates::source(&text, &files).with_dialect(Dialect::V3), 1).unwrap();
-        let (id, issuers) = (Identity::parse("anna@corp.org"), [gateway.issuing_ca.as_ref().unwrap().id]);
-        let found = [Some(&issuers[..]), None, Some(&[])].map(|issuers| {
-            Vec::from_iter(gateway.logins(&id, None, issuers).iter().map(|(it, _)| &it.name[..])).join(" ")
-        });
-        assert_eq!(found, expected, "{names}");
     }
 }

@@ -3,13 +3,13 @@
 pub(super) mod changes;
 mod denied;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use crypto::certificate::IssuerId;
 use ipsec::admission;
 use ipsec::esp::flow::protocol::{TCP, UDP};
-use ipsec::policy::access::{Grant, Peer};
+use ipsec::policy::access::{Grant, Issued, Peer};
 use ipsec::policy::{Auth, Gateway, IdPattern, Identity, ManagedUser, Selector, UserName};
 use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::Millis;
@@ -55,8 +55,7 @@ fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> Control
     if let Some(id) = id.filter(|_| !connected) {
         memberships = peers.of_name(&id, managed, gateway);
         if !has_records && (managed.is_none() || memberships.is_empty()) {
-            let mut own_ca = gateway.selectable(&id);
-            own_ca.retain(|it| it.remote_auth.trust_store().is_some_and(|it| !gateway.trusts_others(it)));
+            let own_ca = gateway.own_ca_connections(&id);
             let credential = "a certificate of the cluster's CA, which has no record of one";
             ways_in.extend(own_ca.iter().map(|it| (it.name.as_str(), credential.to_owned())));
         }
@@ -184,20 +183,11 @@ impl Peers<'_> {
         if user.is_some_and(|it| !it.is_active(self.utc)) {
             return Memberships::new();
         }
-        let issued = self.issued(&UserName::of_identity(id), user);
-        let valid = issued.iter().filter(|it| it.revoked_at.is_none() && it.expires_at > self.utc.0 / 1_000);
-        let issuers = Vec::from_iter(valid.map(|it| IssuerId(it.issuer)));
-        // A connection may admit a user's certificate only by its subject.
-        let certified = issued.first().filter(|_| user.is_some());
-        let subject = certified
-            .and_then(|own| gateway.connections.iter().find_map(|it| it.client_by_subject(&own.name)));
-        let mut memberships = BTreeMap::new();
-        for id in subject.iter().map(|it| &it.authenticated).chain([id]) {
-            let logins = gateway.logins(id, user, (!issued.is_empty()).then_some(&issuers[..]));
-            memberships.extend(
-                logins.iter().map(|(it, peer)| (it.name.clone(), gateway.access.permit(peer).groups())),
-            );
-        }
-        memberships.into_iter().collect()
+        let records = self.issued(&UserName::of_identity(id), user);
+        let valid = records.iter().filter(|it| it.revoked_at.is_none() && it.expires_at > self.utc.0 / 1_000);
+        let issued =
+            Vec::from_iter(valid.map(|it| Issued::new(IssuerId(it.issuer), &it.name, &it.alternative_names)));
+        let logins = gateway.logins(id, user, (!records.is_empty()).then_some(&issued));
+        logins.iter().map(|(it, peer)| (it.name.clone(), gateway.access.permit(peer).groups())).collect()
     }
 }

@@ -1,6 +1,5 @@
 //! What the configuration means for a user: the addresses that can be fixed, and the connections that admit the name.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipsec::policy::{Auth, Connection, Gateway, UserName};
@@ -57,30 +56,16 @@ impl<'a> PasswordConnections<'a> {
     }
 }
 
-/// Returns the connections that admit a name with a credential other than those of `pontoon user` and `pontoon pki`,
-/// each with a description of that credential.
+/// Returns the names of [`Gateway::other_ways_in`], each with a description of the credential.
 pub(in crate::commands) fn other_ways_in<'a>(gateway: &'a Gateway, name: &str) -> Vec<(&'a str, String)> {
-    let mut selectable = BTreeMap::new();
-    let describe = |connection: &'a Connection| {
-        let client = gateway.client_identities(connection, name)?;
-        let credential = match &connection.remote_auth {
-            Auth::Eap => return None,
-            Auth::Psk => {
-                gateway.client_key(connection, &client).map(|_| "a pre-shared key of [secrets]".to_owned())?
-            }
-            Auth::Radius(radius) => {
-                let groups = connection.criteria.groups.join(" or ");
-                let class = if groups.is_empty() { "" } else { " that has the Class " };
-                format!("an account on the servers of [radius.{}]{class}{groups}", radius.name)
-            }
-            Auth::Certificate(trusted) | Auth::Tls(trusted) => gateway
-                .trusts_others(trusted)
-                .then(|| "a certificate or key that the cluster did not issue".to_owned())?,
-        };
-        let names = selectable.entry(client.authenticated).or_insert_with_key(|id| {
-            BTreeSet::from_iter(gateway.selectable(id).into_iter().map(|it| &it.name))
-        });
-        names.contains(&connection.name).then_some((connection.name.as_str(), credential))
+    let credential = |connection: &Connection| match &connection.remote_auth {
+        Auth::Psk => "a pre-shared key of [secrets]".to_owned(),
+        Auth::Radius(radius) => {
+            let groups = connection.criteria.groups.join(" or ");
+            let class = if groups.is_empty() { "" } else { " that has the Class " };
+            format!("an account on the servers of [radius.{}]{class}{groups}", radius.name)
+        }
+        _ => "a certificate or key that the cluster did not issue".to_owned(),
     };
-    gateway.connections.iter().filter_map(describe).collect()
+    gateway.other_ways_in(name).into_iter().map(|it| (it.name.as_str(), credential(it))).collect()
 }

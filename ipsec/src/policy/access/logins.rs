@@ -1,0 +1,221 @@
+//! Predicts the connections of a peer that is not connected, for `pontoon access`, `config diff` and `pontoon user`.
+//!
+//! [`Gateway::logins`] gives the expected ones. [`Gateway::other_ways_in`] is for warnings, so it omits a connection only
+//! if no spelling of the name can select it.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::iter::once;
+
+use crypto::certificate::{Certificate, IssuerId, TrustStore};
+
+use super::Peer;
+use crate::policy::shadowing::COMPARED_MAX;
+use crate::policy::typed::RANK_EXACT;
+use crate::policy::{
+    Auth, Connection, Gateway, IdKind, IdPattern, Identity, ManagedUser, Matching, SecretKind,
+};
+
+/// A valid certificate that the cluster has issued.
+#[derive(Clone, Debug)]
+pub struct Issued {
+    issuer: IssuerId,
+    /// Its further alternative names, and then its subject.
+    identities: Vec<Identity>,
+}
+
+/// How likely it is that a name logs in on a connection, which often admits every name.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fit {
+    /// It would need a certificate of the cluster's CA that has no record under this name.
+    Unrecorded,
+    /// It needs a credential that the cluster does not know, or one that is for all names.
+    Possible,
+    /// The connection or the credential is meant for this name.
+    Own,
+}
+
+impl Issued {
+    /// `name` is the certificate's common name.
+    pub fn new(issuer: IssuerId, name: &str, alternative_names: &[String]) -> Issued {
+        let subject = Matching::Best.identity(&IdPattern(format!("CN={name}")));
+        let identities = alternative_names.iter().map(|it| Identity::parse(it)).chain(subject).collect();
+        Issued { issuer, identities }
+    }
+}
+
+impl Gateway {
+    /// Returns the connections with the best `Fit` for a name, each with what the peer would prove on it.
+    ///
+    /// `issued` is `None` if the cluster has never issued a certificate for the name.
+    pub fn logins<'a>(
+        &self,
+        id: &'a Identity,
+        user: Option<&'a ManagedUser>,
+        issued: Option<&'a [Issued]>,
+    ) -> Vec<(&Connection, Peer<'a>)> {
+        let certified = issued.unwrap_or_default().iter().flat_map(|it| self.certified_logins(id, it));
+        let mut logins = Vec::from_iter(certified.map(|(it, id)| (Fit::Own, it, id)));
+
+        let fit = |it: &Connection| self.fit(it, id, user.is_some(), issued.is_some());
+        let others = self.selectable(id, |it| fit(it).is_some());
+        logins.extend(others.into_iter().filter_map(|it| Some((fit(it)?, it, id))));
+
+        let best = logins.iter().map(|(fit, ..)| *fit).max();
+        let mut seen = BTreeSet::new();
+        logins.retain(|&(fit, it, _)| Some(fit) == best && seen.insert(&it.name));
+        logins.into_iter().map(|(_, it, id)| (it, expected_peer(it, id, user))).collect()
+    }
+
+    /// Returns the connections that take `certificate`, each with the first of its identities that the connection admits.
+    fn certified_logins<'a>(
+        &self,
+        id: &'a Identity,
+        certificate: &'a Issued,
+    ) -> Vec<(&Connection, &'a Identity)> {
+        let identities = Vec::from_iter(once(id).chain(&certificate.identities));
+        let takes_certificate = |it: &Connection| {
+            it.remote_auth.trust_store().is_some_and(|trusted| self.trusts(trusted, certificate.issuer))
+        };
+        let mut logins = Vec::new();
+        for (at, &id) in identities.iter().enumerate() {
+            let mut connections = self.selectable(id, takes_certificate);
+            connections.retain(|it| !identities[..at].iter().any(|earlier| it.can_authenticate(earlier)));
+            logins.extend(connections.into_iter().map(|it| (it, id)));
+        }
+        logins
+    }
+
+    /// Rates a login without an issued certificate. For a managed user, only the user's password counts.
+    fn fit(
+        &self,
+        connection: &Connection,
+        id: &Identity,
+        is_managed: bool,
+        has_records: bool,
+    ) -> Option<Fit> {
+        let (matching, local) = (self.matching, &connection.local_id);
+        let own_if_named = |otherwise: Fit| {
+            let is_named = connection.peer_patterns().any(|it| it.rank(matching, id) == Some(RANK_EXACT));
+            if is_named { Fit::Own } else { otherwise }
+        };
+        match &connection.remote_auth {
+            Auth::Eap => (is_managed || self.password_between(local, id).is_some()).then_some(Fit::Own),
+            _ if is_managed => None,
+            Auth::Psk => {
+                let key = self.secret(SecretKind::Psk, local, id)?;
+                let is_narrow_key = key.of_peer.is_some() && !matching.is_any(key.pattern);
+                let is_narrow = is_narrow_key || connection.peer_patterns().any(|it| !it.is_any(matching));
+                Some(if is_narrow { Fit::Own } else { Fit::Possible })
+            }
+            Auth::Radius(radius) => {
+                let can_verify = radius.name_checks().contains(&true);
+                (can_verify || connection.admits(&id.unverified())).then(|| own_if_named(Fit::Possible))
+            }
+            // The records have no subjects, so they say nothing about a DN.
+            Auth::Certificate(trusted) | Auth::Tls(trusted)
+                if self.trusts_others(trusted) || id.kind == IdKind::Dn =>
+            {
+                Some(own_if_named(Fit::Possible))
+            }
+            Auth::Certificate(_) | Auth::Tls(_) => (!has_records).then(|| own_if_named(Fit::Unrecorded)),
+        }
+    }
+
+    /// Returns the connections that can admit `name` with a credential other than those of `pontoon user` and `pontoon pki`.
+    pub fn other_ways_in(&self, name: &str) -> Vec<&Connection> {
+        let lowercase = name.to_lowercase();
+        // Another CA can put the name into a subject, and a RADIUS server can accept it after a Windows domain.
+        let can_contain_name = |pattern: &IdPattern| {
+            pattern.0.contains(['=', '\\'])
+                && (!pattern.is_exact() || pattern.0.to_lowercase().contains(&lowercase))
+        };
+        let can_admit = |it: &Connection| {
+            self.client_identities(it, name).is_some()
+                || it.peer_patterns().any(|patterns| patterns.0.iter().any(can_contain_name))
+        };
+        let takes_other_credential = |it: &Connection| match &it.remote_auth {
+            Auth::Eap => false,
+            Auth::Psk => {
+                self.client_identities(it, name).is_some_and(|id| self.client_key(it, &id).is_some())
+            }
+            Auth::Radius(_) => can_admit(it),
+            Auth::Certificate(trusted) | Auth::Tls(trusted) => self.trusts_others(trusted) && can_admit(it),
+        };
+        let numbered = self.connections.iter().enumerate();
+        let usable = numbered.filter(|&(at, it)| takes_other_credential(it) && self.shadowing(at).is_none());
+        usable.map(|(_, it)| it).collect()
+    }
+
+    /// Returns the connections that would admit `id` with a certificate, and that trust only the cluster's CA.
+    pub fn own_ca_connections(&self, id: &Identity) -> Vec<&Connection> {
+        self.selectable(id, |it| it.remote_auth.trust_store().is_some_and(|it| !self.trusts_others(it)))
+    }
+
+    /// Returns true if `trusted` has `issuer`, or a CA above it if that is the cluster's.
+    fn trusts(&self, trusted: &TrustStore, issuer: IssuerId) -> bool {
+        let own = self.issuing_ca.as_ref().filter(|ca| ca.id == issuer);
+        let is_parent = |ca: &Certificate| own.is_some_and(|own| own.parents.contains(&ca.subject));
+        trusted.certificates().iter().any(|ca| IssuerId::of(ca) == issuer || is_parent(ca))
+    }
+
+    /// Returns true if `trusted` accepts a certificate or key that the cluster has not issued.
+    fn trusts_others(&self, trusted: &TrustStore) -> bool {
+        let own = self.issuing_ca.as_ref().map(|ca| ca.id);
+        trusted.certificates().iter().any(|ca| Some(IssuerId::of(ca)) != own)
+            || !trusted.pinned().is_empty()
+            || !trusted.raw_keys().is_empty()
+    }
+
+    /// Returns the connections that admit `id` and take the peer's credential, without those whose peers an earlier one
+    /// takes. Like `shadowing`, it keeps a connection unless one of the first `COMPARED_MAX` does that.
+    fn selectable(&self, id: &Identity, takes_credential: impl Fn(&Connection) -> bool) -> Vec<&Connection> {
+        let mut admitting = self
+            .connections_in(|index| index.named.find(id).into_iter().chain([&index.any_name[..]]).collect());
+        // The first EAP connection for a name decides who verifies it, whatever its method.
+        admitting.retain(|it| (it.remote_auth.is_eap() || takes_credential(it)) && it.can_authenticate(id));
+        if self.matching == Matching::Best {
+            admitting.sort_by_key(|it| Reverse(it.remote_id.rank(self.matching, id)));
+        }
+        let mut selectable: Vec<&Connection> = Vec::new();
+        for &later in &admitting {
+            let takes_peers = |(at, earlier): (usize, &&Connection)| {
+                // With `Best`, the peer's address and IKE identity can put any connection first.
+                let others = if self.matching == Matching::Best { &admitting[..] } else { &selectable[..at] };
+                self.takes_peers(earlier, later, others.iter().copied())
+            };
+            if !selectable.iter().enumerate().take(COMPARED_MAX).any(takes_peers) {
+                selectable.push(later);
+            }
+        }
+        selectable.retain(|it| takes_credential(it));
+        selectable
+    }
+}
+
+impl Connection {
+    /// Returns true if the connection admits `id`, and the certificates that it accepts can have that identity.
+    fn can_authenticate(&self, id: &Identity) -> bool {
+        let is_certifiable = match &self.remote_auth {
+            Auth::Certificate(trusted) if !trusted.pinned().is_empty() && trusted.raw_keys().is_empty() => {
+                self.admits_type(id) && trusted.pinned().iter().any(|it| id.is_named_by(it))
+            }
+            Auth::Certificate(_) | Auth::Tls(_) => self.admits_type(id),
+            Auth::Psk | Auth::Eap | Auth::Radius(_) => true,
+        };
+        is_certifiable && self.admits(id)
+    }
+}
+
+/// Returns what a login as `id` would prove on `connection`.
+fn expected_peer<'a>(connection: &Connection, id: &'a Identity, user: Option<&'a ManagedUser>) -> Peer<'a> {
+    let is_proven = match &connection.remote_auth {
+        Auth::Radius(radius) => radius.name_checks().contains(&true) && !connection.is_unverified(id),
+        _ => true,
+    };
+    Peer {
+        id: is_proven.then_some(id),
+        is_certified: connection.remote_auth.trust_store().is_some(),
+        groups: user.into_iter().flat_map(|it| &it.groups).map(String::as_str).collect(),
+    }
+}
