@@ -29,14 +29,19 @@ impl Gateway {
     }
 
     fn shadows(&self, earlier: &Connection, later: &Connection) -> bool {
+        // A RADIUS server can select among its connections by naming a pool.
+        let is_selected_by_pool = matches!(later.verifier(), Some(Verifier::Radius(_)))
+            && earlier.verifier() == later.verifier()
+            && !is_subset(&later.pools, &earlier.pools);
         // The names that each of the others admits are not compared.
-        self.takes_peers(earlier, later, self.connections.iter())
+        !is_selected_by_pool
+            && self.takes_peers(earlier, later, self.connections.iter())
             && earlier.admits_identities_of(later)
             && (self.matching != Matching::Best || earlier.names_as_closely_as(later))
     }
 
     /// Returns whether `later` loses a peer whose identity both admit, if `earlier` is tried first for that identity.
-    /// `others` has the connections that may be tried before both.
+    /// `others` has the connections that may be tried before both. No RADIUS server is assumed to name a pool.
     pub(super) fn takes_peers<'a>(
         &self,
         earlier: &Connection,
@@ -121,9 +126,9 @@ impl Connection {
     fn accepts_credentials_of(&self, later: &Connection) -> bool {
         let has_groups = permits_all(&self.criteria.groups, &later.criteria.groups);
         match (&self.remote_auth, &later.remote_auth) {
-            // The server's groups and pools select among its connections.
-            (Auth::Radius(_), Auth::Radius(_)) => has_groups && is_subset(&later.pools, &self.pools),
-            (Auth::Psk, Auth::Psk) | (Auth::Eap, Auth::Eap) => has_groups,
+            (Auth::Psk, Auth::Psk) | (Auth::Eap, Auth::Eap) | (Auth::Radius(_), Auth::Radius(_)) => {
+                has_groups
+            }
             (Auth::Certificate(own), Auth::Certificate(other)) | (Auth::Tls(own), Auth::Tls(other)) => {
                 has_groups
                     && own.covers(other)
@@ -167,5 +172,6 @@ fn permits_all<T: PartialEq>(wide: &[T], narrow: &[T]) -> bool {
 }
 
 fn is_subset<T: PartialEq>(part: &[T], whole: &[T]) -> bool {
-    part.iter().all(|item| whole.contains(item))
+    // Most connections have the same long list of proposals.
+    part == whole || part.iter().all(|item| whole.contains(item))
 }

@@ -204,6 +204,22 @@ fn radius(env: &TestEnv) -> Result {
     wait_no_sas(client, node, TIMEOUT)?;
     expect_login_refused(client, node, "").context("without rules")?;
 
+    // A peer that leaves the list of one connection gains what the next one offers.
+    let site = |name: &str, ids: &str, network: &str| {
+        format!(
+            "[connections.{name}]\nlocal = {{ id = 'gw', auth = 'psk' }}\nremote = {{ id = {ids}, auth = 'psk' }}\n\
+             children.net = {{ local_ts = '{network}', remote_ts = '10.20.0.0/24' }}\n"
+        )
+    };
+    let with_sites = |ids: &str| {
+        let key = "[secrets.sites]\nids = '*.sites.org'\npsk.file = 'clients.psk'\n";
+        format!("{toml}{key}{}{}", site("narrow", ids, "10.10.0.0/28"), site("wide", "'*.sites.org'", NET))
+    };
+    node.apply(&with_sites("['a.sites.org', 'b.sites.org']"))?;
+    write_files(&env.path(""), &[("clients.psk", PSK), ("new.toml", &with_sites("'a.sites.org'"))])?;
+    let diff = node.cli_ok(&["config", "diff", &env.path("new.toml").display().to_string()])?;
+    expect_text(&diff, &[&format!("ids b.sites.org:\n  gains access to {NET}")])?;
+
     // Disabling a managed user of the same name does not keep a name from RADIUS.
     node.cli_ok(&["user", "add", BOB, "--generate"])?;
     node.cli_ok(&["user", "disable", BOB])?;

@@ -20,8 +20,8 @@ use crate::policy::{
 #[derive(Clone, Debug)]
 pub struct Issued {
     issuer: IssuerId,
-    /// Its further alternative names, and then its subject.
-    identities: Vec<Identity>,
+    alternative_names: Vec<Identity>,
+    subject: Option<Identity>,
 }
 
 /// How likely it is that a name logs in on a connection, which often admits every name.
@@ -36,11 +36,14 @@ enum Fit {
 }
 
 impl Issued {
-    /// `name` is the certificate's common name.
-    pub fn new(issuer: IssuerId, name: &str, alternative_names: &[String]) -> Issued {
-        let subject = Matching::Best.identity(&IdPattern(format!("CN={name}")));
-        let identities = alternative_names.iter().map(|it| Identity::parse(it)).chain(subject).collect();
-        Issued { issuer, identities }
+    /// `name` is the certificate's common name and its first alternative name.
+    pub fn new(issuer: IssuerId, name: &str, further_names: &[String]) -> Issued {
+        let names = once(name).chain(further_names.iter().map(String::as_str));
+        Issued {
+            issuer,
+            alternative_names: names.map(Identity::parse).collect(),
+            subject: Matching::Best.identity(&IdPattern(format!("CN={name}"))),
+        }
     }
 }
 
@@ -64,7 +67,18 @@ impl Gateway {
         let best = logins.iter().map(|(fit, ..)| *fit).max();
         let mut seen = BTreeSet::new();
         logins.retain(|&(fit, it, _)| Some(fit) == best && seen.insert(&it.name));
-        logins.into_iter().map(|(_, it, id)| (it, expected_peer(it, id, user))).collect()
+        logins.into_iter().map(|(_, it, id)| (it, self.expected_peer(it, id, user))).collect()
+    }
+
+    /// Like `logins`, for a client that sends the subject of `certificate` as its identity.
+    pub fn subject_logins<'a>(
+        &self,
+        user: Option<&'a ManagedUser>,
+        certificate: &'a Issued,
+    ) -> Vec<(&Connection, Peer<'a>)> {
+        let Some(subject) = &certificate.subject else { return Vec::new() };
+        let connections = self.selectable(subject, |it| self.takes_certificate(it, certificate));
+        connections.into_iter().map(|it| (it, self.expected_peer(it, subject, user))).collect()
     }
 
     /// Returns the connections that take `certificate`, each with the first of its identities that the connection admits.
@@ -73,13 +87,11 @@ impl Gateway {
         id: &'a Identity,
         certificate: &'a Issued,
     ) -> Vec<(&Connection, &'a Identity)> {
-        let identities = Vec::from_iter(once(id).chain(&certificate.identities));
-        let takes_certificate = |it: &Connection| {
-            it.remote_auth.trust_store().is_some_and(|trusted| self.trusts(trusted, certificate.issuer))
-        };
+        let others = certificate.alternative_names.iter().chain(&certificate.subject).filter(|it| *it != id);
+        let identities = Vec::from_iter(once(id).chain(others));
         let mut logins = Vec::new();
         for (at, &id) in identities.iter().enumerate() {
-            let mut connections = self.selectable(id, takes_certificate);
+            let mut connections = self.selectable(id, |it| self.takes_certificate(it, certificate));
             connections.retain(|it| !identities[..at].iter().any(|earlier| it.can_authenticate(earlier)));
             logins.extend(connections.into_iter().map(|it| (it, id)));
         }
@@ -127,8 +139,8 @@ impl Gateway {
         let lowercase = name.to_lowercase();
         // Another CA can put the name into a subject, and a RADIUS server can accept it after a Windows domain.
         let can_contain_name = |pattern: &IdPattern| {
-            pattern.0.contains(['=', '\\'])
-                && (!pattern.is_exact() || pattern.0.to_lowercase().contains(&lowercase))
+            let mut parts = pattern.0.split([',', '/', '=', '\\']).skip(1);
+            parts.any(|it| it.contains('*') || it.trim().to_lowercase() == lowercase)
         };
         let can_admit = |it: &Connection| {
             self.client_identities(it, name).is_some()
@@ -152,11 +164,12 @@ impl Gateway {
         self.selectable(id, |it| it.remote_auth.trust_store().is_some_and(|it| !self.trusts_others(it)))
     }
 
-    /// Returns true if `trusted` has `issuer`, or a CA above it if that is the cluster's.
-    fn trusts(&self, trusted: &TrustStore, issuer: IssuerId) -> bool {
-        let own = self.issuing_ca.as_ref().filter(|ca| ca.id == issuer);
+    /// Returns true if `connection` trusts the certificate's issuer, or a CA above it if that is the cluster's.
+    fn takes_certificate(&self, connection: &Connection, certificate: &Issued) -> bool {
+        let own = self.issuing_ca.as_ref().filter(|ca| ca.id == certificate.issuer);
         let is_parent = |ca: &Certificate| own.is_some_and(|own| own.parents.contains(&ca.subject));
-        trusted.certificates().iter().any(|ca| IssuerId::of(ca) == issuer || is_parent(ca))
+        let trusted = connection.remote_auth.trust_store().map_or(&[][..], TrustStore::certificates);
+        trusted.iter().any(|ca| IssuerId::of(ca) == certificate.issuer || is_parent(ca))
     }
 
     /// Returns true if `trusted` accepts a certificate or key that the cluster has not issued.
@@ -177,19 +190,39 @@ impl Gateway {
         if self.matching == Matching::Best {
             admitting.sort_by_key(|it| Reverse(it.remote_id.rank(self.matching, id)));
         }
-        let mut selectable: Vec<&Connection> = Vec::new();
-        for &later in &admitting {
-            let takes_peers = |(at, earlier): (usize, &&Connection)| {
-                // With `Best`, the peer's address and IKE identity can put any connection first.
-                let others = if self.matching == Matching::Best { &admitting[..] } else { &selectable[..at] };
-                self.takes_peers(earlier, later, others.iter().copied())
+        let is_taken = |at: usize| {
+            // With `Best`, the peer's address and IKE identity can put any connection first.
+            let takes_peers = |(before, earlier): (usize, &&Connection)| {
+                let others =
+                    if self.matching == Matching::Best { &admitting[..] } else { &admitting[..before] };
+                self.takes_peers(earlier, admitting[at], others.iter().copied())
             };
-            if !selectable.iter().enumerate().take(COMPARED_MAX).any(takes_peers) {
-                selectable.push(later);
-            }
+            admitting[..at].iter().enumerate().take(COMPARED_MAX).any(takes_peers)
+        };
+        let usable = (0..admitting.len()).filter(|&at| takes_credential(admitting[at]) && !is_taken(at));
+        usable.map(|at| admitting[at]).collect()
+    }
+
+    /// Returns what a login as `id` would prove on `connection`, as `Peer::of` does for a tunnel.
+    fn expected_peer<'a>(
+        &self,
+        connection: &Connection,
+        id: &'a Identity,
+        user: Option<&'a ManagedUser>,
+    ) -> Peer<'a> {
+        let has_own_secret =
+            |kind| self.secret(kind, &connection.local_id, id).is_some_and(|it| it.of_peer.is_some());
+        let is_proven = match &connection.remote_auth {
+            Auth::Certificate(_) | Auth::Tls(_) => true,
+            Auth::Psk => has_own_secret(SecretKind::Psk),
+            Auth::Eap => user.is_some() || has_own_secret(SecretKind::Password),
+            Auth::Radius(radius) => radius.name_checks().contains(&true) && !connection.is_unverified(id),
+        };
+        Peer {
+            id: is_proven.then_some(id),
+            is_certified: connection.remote_auth.trust_store().is_some(),
+            groups: user.into_iter().flat_map(|it| &it.groups).map(String::as_str).collect(),
         }
-        selectable.retain(|it| takes_credential(it));
-        selectable
     }
 }
 
@@ -204,18 +237,5 @@ impl Connection {
             Auth::Psk | Auth::Eap | Auth::Radius(_) => true,
         };
         is_certifiable && self.admits(id)
-    }
-}
-
-/// Returns what a login as `id` would prove on `connection`.
-fn expected_peer<'a>(connection: &Connection, id: &'a Identity, user: Option<&'a ManagedUser>) -> Peer<'a> {
-    let is_proven = match &connection.remote_auth {
-        Auth::Radius(radius) => radius.name_checks().contains(&true) && !connection.is_unverified(id),
-        _ => true,
-    };
-    Peer {
-        id: is_proven.then_some(id),
-        is_certified: connection.remote_auth.trust_store().is_some(),
-        groups: user.into_iter().flat_map(|it| &it.groups).map(String::as_str).collect(),
     }
 }

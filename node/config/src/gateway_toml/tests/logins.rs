@@ -194,7 +194,43 @@ fn issued_certificate_counts_by_each_of_its_identities_where_it_is_verified() {
 #[test]
 fn key_of_the_gateway_counts_for_every_peer() {
     let (gateway, id) = (with_connections("best", &["a: psk id='*'"]), Identity::parse("branch"));
-    assert_eq!(gateway.logins(&id, None, None).len(), 1);
+    let logins = gateway.logins(&id, None, None);
+    assert!(matches!(&logins[..], [(_, peer)] if peer.id.is_none()), "the key proves no identity");
+}
+
+#[test]
+fn subject_can_select_another_connection_than_the_name() {
+    let gateway = with_connections("first", &["a: cert id='*@example.org'", "b: cert id='*'"]);
+    let issuer = gateway.issuing_ca.as_ref().unwrap().id;
+    let issued = [Issued::new(issuer, "anna@example.org", &["anna".to_owned()])];
+    let [address, short] = ["anna@example.org", "anna"].map(Identity::parse);
+    let found = [
+        gateway.logins(&address, None, Some(&issued)),
+        gateway.logins(&short, None, Some(&issued)),
+        gateway.subject_logins(None, &issued[0]),
+    ];
+    let names = found.map(|logins| Vec::from_iter(logins.iter().map(|(it, _)| &it.name[..])).join(" "));
+    assert_eq!(names, ["a", "b a", "b"]);
+}
+
+#[test]
+fn radius_login_takes_the_first_connection_unless_the_server_names_a_pool() {
+    let connection = |name: &str, network: u8| {
+        format!(
+            "pools.{name}.addresses = '10.99.{network}.0/24'\n\
+             connections.{name} = {{ local = {{ auth = 'cert', cert = 'gw.pem', key = 'gw.key' }}, \
+             remote.auth = 'eap-radius', pool = '{name}', children.net.local_ts = '10.10.0.0/24' }}\n"
+        )
+    };
+    let text = format!(
+        "version = 1\nradius.a = {{ servers = '10.0.0.1', secret.file = 'corp.secret' }}\n{}{}",
+        connection("first", 1),
+        connection("second", 2)
+    );
+    let gateway = compile(&with_all_files(&text).with_dialect(Dialect::V3), 1).unwrap();
+    let id = Identity::parse("anna");
+    assert_eq!(Vec::from_iter(gateway.logins(&id, None, None).iter().map(|(it, _)| &it.name[..])), ["first"]);
+    assert_eq!(gateway.other_ways_in("anna").len(), 2);
 }
 
 #[test]
@@ -206,7 +242,7 @@ fn other_ways_in_omit_only_what_no_spelling_selects() {
         (&["a: eap-radius id='*@partner.org'"], ""),
         (&["a: cert id='O=Corp, CN=*', authority='other'"], "a"),
         (&["a: cert id='O=Corp, CN=Anna', authority='other'"], "a"),
-        (&["a: cert id='O=Corp, CN=branch', authority='other'"], ""),
+        (&["a: cert id='O=Savannah, CN=branch', authority='other'"], ""),
         (&["a: cert id='*', authority='vpn'"], ""),
     ];
     for (connections, expected) in cases {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipsec::policy::access::Grant;
-use ipsec::policy::{Gateway, IdPattern, Selector};
+use ipsec::policy::{Gateway, IdPattern, Identity, Selector, UserName};
 use ipsec::types::Millis;
 use node_api::access::AccessChange;
 use node_config::networks::selector_text;
@@ -60,10 +60,35 @@ fn classes(both: [&Gateway; 2], peers: &Peers<'_>) -> BTreeMap<[Memberships; 2],
             both.map(|it| peers.of_name(&user.name.identity(), Some(user), it)),
         );
     }
+    for pattern in moved_patterns(both) {
+        // An identity with a literal `*` stands for all that the wildcard matches.
+        let id = both[1].matching.identity(pattern).unwrap_or_else(|| Identity::parse(&pattern.0));
+        if peers.state.users().get(&UserName::of_identity(&id)).is_some() {
+            continue;
+        }
+        let memberships = both.map(|it| peers.of_name(&id, None, it));
+        // The line of a connection already reports the peers that have no other one.
+        if !memberships.iter().any(Memberships::is_empty) {
+            add(format!("ids {pattern}"), memberships);
+        }
+    }
     for record in peers.state.records().filter(|record| record.managed_user().is_none()) {
         add(format!("peer {}", record.peer_id), both.map(|it| peers.of_tunnel(record, it)));
     }
     classes
+}
+
+/// Returns the patterns that a connection lists in only one of the configurations. Their peers may get another connection.
+fn moved_patterns(both: [&Gateway; 2]) -> BTreeSet<&IdPattern> {
+    let [old, new] = both.map(|gateway| {
+        let mut listed = BTreeSet::new();
+        for connection in &gateway.connections {
+            let named = connection.peer_patterns().filter(|it| !it.is_any(gateway.matching));
+            listed.extend(named.flat_map(|it| &it.0).map(|pattern| (&connection.name, pattern)));
+        }
+        listed
+    });
+    old.symmetric_difference(&new).map(|&(_, pattern)| pattern).collect()
 }
 
 fn grants<'a>(gateway: &'a Gateway, memberships: &Memberships) -> Vec<Grant<'a>> {

@@ -10,7 +10,7 @@ use crypto::certificate::IssuerId;
 use ipsec::admission;
 use ipsec::esp::flow::protocol::{TCP, UDP};
 use ipsec::policy::access::{Grant, Issued, Peer};
-use ipsec::policy::{Auth, Gateway, IdPattern, Identity, ManagedUser, Selector, UserName};
+use ipsec::policy::{Auth, Connection, Gateway, IdPattern, Identity, ManagedUser, Selector, UserName};
 use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::Millis;
 use node_api::access::{Access, AccessGrant, ConnectionAccess};
@@ -54,6 +54,13 @@ fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> Control
         (!peers.issued(&name, managed).is_empty(), other_ways_in(gateway, &user));
     if let Some(id) = id.filter(|_| !connected) {
         memberships = peers.of_name(&id, managed, gateway);
+        for (name, groups) in peers.of_subjects(&id, managed, gateway).difference(&memberships) {
+            let groups = if groups.is_empty() { "none".to_owned() } else { groups.join(", ") };
+            notices.push(format!(
+                "a client that sends its certificate's subject, as Windows does, gets connection {name}, \
+                 groups: {groups} (not counted above)"
+            ));
+        }
         if !has_records && (managed.is_none() || memberships.is_empty()) {
             let own_ca = gateway.own_ca_connections(&id);
             let credential = "a certificate of the cluster's CA, which has no record of one";
@@ -178,16 +185,37 @@ impl Peers<'_> {
         issued
     }
 
+    /// Returns the valid certificates of a name, or `None` if it has never had one.
+    fn valid(&self, id: &Identity, user: Option<&ManagedUser>) -> Option<Vec<Issued>> {
+        let records = self.issued(&UserName::of_identity(id), user);
+        let valid = records.iter().filter(|it| it.revoked_at.is_none() && it.expires_at > self.utc.0 / 1_000);
+        let issued = valid.map(|it| Issued::new(IssuerId(it.issuer), &it.name, &it.alternative_names));
+        (!records.is_empty()).then(|| issued.collect())
+    }
+
     /// Returns the memberships that a login would have.
     fn of_name(&self, id: &Identity, user: Option<&ManagedUser>, gateway: &Gateway) -> Memberships {
+        let issued = self.valid(id, user);
+        self.of_logins(&gateway.logins(id, user, issued.as_deref()), user, gateway)
+    }
+
+    /// Returns the memberships that a login would have with the subject of one of the name's certificates.
+    fn of_subjects(&self, id: &Identity, user: Option<&ManagedUser>, gateway: &Gateway) -> Memberships {
+        let issued = self.valid(id, user).unwrap_or_default();
+        let logins = Vec::from_iter(issued.iter().flat_map(|it| gateway.subject_logins(user, it)));
+        self.of_logins(&logins, user, gateway)
+    }
+
+    /// Returns nothing for a user who is disabled or has expired.
+    fn of_logins(
+        &self,
+        logins: &[(&Connection, Peer<'_>)],
+        user: Option<&ManagedUser>,
+        gateway: &Gateway,
+    ) -> Memberships {
         if user.is_some_and(|it| !it.is_active(self.utc)) {
             return Memberships::new();
         }
-        let records = self.issued(&UserName::of_identity(id), user);
-        let valid = records.iter().filter(|it| it.revoked_at.is_none() && it.expires_at > self.utc.0 / 1_000);
-        let issued =
-            Vec::from_iter(valid.map(|it| Issued::new(IssuerId(it.issuer), &it.name, &it.alternative_names)));
-        let logins = gateway.logins(id, user, (!records.is_empty()).then_some(&issued));
         logins.iter().map(|(it, peer)| (it.name.clone(), gateway.access.permit(peer).groups())).collect()
     }
 }
