@@ -68,7 +68,9 @@ upgrade() {
 [ "$(sysctl -n net.ipv6.conf.all.forwarding)" = 1 ]'
     join_all gw1 "$SHARED"
     add_branch gw1
-    expect_failover $SERVER run gw1 'apt-get install -qq --reinstall ./pontoon.deb; systemctl restart pontoon; eventually pontoon upgrade'
+    # The last command is the changelog's step for a cluster with a CA.
+    expect_failover $SERVER run gw1 'apt-get install -qq --reinstall ./pontoon.deb; systemctl restart pontoon; eventually pontoon upgrade
+pontoon pki list --dir /etc/pontoon/pki'
     run gw1 'systemctl disable pontoon'
     # The host must forward IPv6 as before, even without the daemon.
     reboot_machine
