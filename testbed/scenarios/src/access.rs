@@ -18,6 +18,7 @@ scenarios! {
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPT: Duration = Duration::from_millis(300);
+const OTHER_CONNECTION: &str = "may get another connection";
 const RULES: &str = "
 [access.echo]
 groups = ['contractors']
@@ -103,7 +104,9 @@ fn users(env: &TestEnv) -> Result {
     std::fs::write(&file, with_rules(&gateway, &rules))?;
     let gains = "group contractors, user alice:\n  gains access from 10.10.0.9\n";
     let loses = "user bob:\n  gains access to 10.10.0.9[tcp/81]\n  loses access to 10.10.0.9[tcp/80]\n";
-    expect_text(&node.cli_ok(&["config", "diff", &file])?, &[gains, loses])?;
+    let diff = node.cli_ok(&["config", "diff", &file])?;
+    expect_text(&diff, &[gains, loses])?;
+    ensure!(!diff.contains(OTHER_CONNECTION), "only rules have changed: {diff}");
     node.cli_ok(&["config", "apply", &file])?;
     let changed = Instant::now();
     eventually(TIMEOUT, || open(&cluster.server, ssh))?;
@@ -204,7 +207,7 @@ fn radius(env: &TestEnv) -> Result {
     wait_no_sas(client, node, TIMEOUT)?;
     expect_login_refused(client, node, "").context("without rules")?;
 
-    // A peer that leaves the list of one connection gains what the next one offers.
+    // A peer that leaves the list of one connection may gain what the next one offers.
     let site = |name: &str, ids: &str, network: &str| {
         format!(
             "[connections.{name}]\nlocal = {{ id = 'gw', auth = 'psk' }}\nremote = {{ id = {ids}, auth = 'psk' }}\n\
@@ -218,7 +221,7 @@ fn radius(env: &TestEnv) -> Result {
     node.apply(&with_sites("['a.sites.org', 'b.sites.org']"))?;
     write_files(&env.path(""), &[("clients.psk", PSK), ("new.toml", &with_sites("'a.sites.org'"))])?;
     let diff = node.cli_ok(&["config", "diff", &env.path("new.toml").display().to_string()])?;
-    expect_text(&diff, &[&format!("ids b.sites.org:\n  gains access to {NET}")])?;
+    expect_text(&diff, &[OTHER_CONNECTION])?;
 
     // Disabling a managed user of the same name does not keep a name from RADIUS.
     node.cli_ok(&["user", "add", BOB, "--generate"])?;

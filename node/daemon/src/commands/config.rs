@@ -105,6 +105,7 @@ impl ConfigStore for Daemon {
             let (impact, mut notices) = impact(&state, &old, &new, utc);
             notices.extend(paths.notices(&old, &new, now_s));
             notices.extend(newly_unacceptable(&old, &new));
+            notices.extend(super::access::changes::incomplete([&old, &new]));
             let conflicts = new_conflicts(&state, &nodes, &old, &new).into_iter().chain(paths.conflict(&new));
             let conflicts = conflicts.chain(newly_expired(&old, &new, now_s)).collect();
             ConfigPreview { impact, conflicts, notices }

@@ -1,9 +1,10 @@
 //! For `config diff`: the groups, identity patterns, connections, users and connected peers that gain or lose access.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
 
 use ipsec::policy::access::Grant;
-use ipsec::policy::{Gateway, IdPattern, Identity, Selector, UserName};
+use ipsec::policy::{Connection, Gateway, IdPattern, Selector};
 use ipsec::types::Millis;
 use node_api::access::AccessChange;
 use node_config::networks::selector_text;
@@ -13,7 +14,7 @@ use super::{Memberships, Peers, direction};
 
 /// Compares the old and the new configuration. Returns nothing if neither enforces rules.
 pub fn between(both: [&Gateway; 2], state: &State, utc: Millis) -> Vec<AccessChange> {
-    if !both.iter().flat_map(|it| &it.connections).any(|it| it.has_rules) {
+    if !enforces_rules(both) {
         return Vec::new();
     }
     let mut effects: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
@@ -47,6 +48,33 @@ pub fn between(both: [&Gateway; 2], state: &State, utc: Millis) -> Vec<AccessCha
     effects.into_iter().map(change).collect()
 }
 
+/// Returns a notice if `between` can miss a change. It cannot predict the login of a peer that is not a managed user.
+pub fn incomplete(both: [&Gateway; 2]) -> Option<String> {
+    let [old, new] = both.map(|it| &it.connections);
+    let is_same = old.len() == new.len() && old.iter().zip(new).all(|(old, new)| serves_alike(old, new));
+    (enforces_rules(both) && !old.is_empty() && !is_same).then(|| {
+        "a peer's next login may get another connection or other networks, and so gain access; that is compared only for \
+         managed users, so check other peers with `pontoon access NAME` once the change is applied"
+            .to_owned()
+    })
+}
+
+fn enforces_rules(both: [&Gateway; 2]) -> bool {
+    both.iter().flat_map(|it| &it.connections).any(|it| it.has_rules)
+}
+
+/// Returns true if two connections take the same peers, and offer them the same networks.
+fn serves_alike(old: &Connection, new: &Connection) -> bool {
+    let [old, new] = [old, new].map(|it| {
+        let trusted = it.remote_auth.trust_store().map(|it| (it.certificates(), it.pinned()));
+        let credential = (discriminant(&it.remote_auth), trusted, &it.ppk);
+        let peers = (&it.remote_id, &it.remote_address, &it.criteria, &it.local_id, &it.ike);
+        let networks = Vec::from_iter(it.children.iter().map(|child| child.mapped_local(&[]).into_vec()));
+        (&it.name, credential, peers, networks)
+    });
+    old == new
+}
+
 /// Sorts the peers by their old and new memberships, so that equal ones are compared once.
 fn classes(both: [&Gateway; 2], peers: &Peers<'_>) -> BTreeMap<[Memberships; 2], Vec<String>> {
     let mut classes: BTreeMap<_, Vec<String>> = BTreeMap::new();
@@ -60,35 +88,10 @@ fn classes(both: [&Gateway; 2], peers: &Peers<'_>) -> BTreeMap<[Memberships; 2],
             both.map(|it| peers.of_name(&user.name.identity(), Some(user), it)),
         );
     }
-    for pattern in moved_patterns(both) {
-        // An identity with a literal `*` stands for all that the wildcard matches.
-        let id = both[1].matching.identity(pattern).unwrap_or_else(|| Identity::parse(&pattern.0));
-        if peers.state.users().get(&UserName::of_identity(&id)).is_some() {
-            continue;
-        }
-        let memberships = both.map(|it| peers.of_name(&id, None, it));
-        // The line of a connection already reports the peers that have no other one.
-        if !memberships.iter().any(Memberships::is_empty) {
-            add(format!("ids {pattern}"), memberships);
-        }
-    }
     for record in peers.state.records().filter(|record| record.managed_user().is_none()) {
         add(format!("peer {}", record.peer_id), both.map(|it| peers.of_tunnel(record, it)));
     }
     classes
-}
-
-/// Returns the patterns that a connection lists in only one of the configurations. Their peers may get another connection.
-fn moved_patterns(both: [&Gateway; 2]) -> BTreeSet<&IdPattern> {
-    let [old, new] = both.map(|gateway| {
-        let mut listed = BTreeSet::new();
-        for connection in &gateway.connections {
-            let named = connection.peer_patterns().filter(|it| !it.is_any(gateway.matching));
-            listed.extend(named.flat_map(|it| &it.0).map(|pattern| (&connection.name, pattern)));
-        }
-        listed
-    });
-    old.symmetric_difference(&new).map(|&(_, pattern)| pattern).collect()
 }
 
 fn grants<'a>(gateway: &'a Gateway, memberships: &Memberships) -> Vec<Grant<'a>> {
