@@ -133,7 +133,7 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
     }
 }
 
-/// Asks before a file that may be outdated undoes a later revision, or discards settings so that anyone gains access.
+/// Asks before a file that may be outdated undoes a later revision, or changes settings so that anyone gains access.
 /// Returns whether to install its certificates although they have been renewed, as `exact` says without a question.
 fn confirm_if_outdated(source: &GatewaySource, exact: bool, context: &Context) -> Result<bool, UserError> {
     let diff = preview(source, exact, context)?;
@@ -150,7 +150,7 @@ fn confirm_if_outdated(source: &GatewaySource, exact: bool, context: &Context) -
             format!("brings back {}, which had been renewed", diff.returning_certificates.join(", "))
         }
         Some(revision) => format!("undoes changes that were made in revision {revision} or later"),
-        None if widens => "discards settings in force that control access".to_owned(),
+        None if widens => "changes settings in force and widens access".to_owned(),
         None if diff.changes.iter().any(is_old) => {
             "removes settings that are older than the stored revisions".to_owned()
         }

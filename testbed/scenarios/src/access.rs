@@ -133,6 +133,21 @@ fn users(env: &TestEnv) -> Result {
     let node = cluster.any()?;
     expect_contractor(node, &cluster.client).context("after a takeover")?;
     expect_text(&node.cli_ok(&["sas", "--long"])?, &[" access\n"])?;
+
+    // A new first connection takes the next login, but not the established tunnel.
+    let (toml, open_toml) = (with_rules(&gateway, &rules), gateway.toml());
+    let section = open_toml.find("[connections.").context("no connection")?;
+    let end = open_toml.find("[secrets.").context("no secret")?;
+    let first = open_toml[section..end].replace("connections.clients", "connections.first");
+    let toml = toml.replace("[connections.clients]", &format!("{first}[connections.clients]"));
+    std::fs::write(&file, &toml)?;
+    expect_text(&node.cli_ok(&["config", "diff", &file])?, &[OTHER_CONNECTION, "keeps its connection"])?;
+    ensure!(!node.cli_ok(&["access", ALICE])?.contains("next login"), "no other connection exists yet");
+    node.apply(&toml)?;
+    let next_login = "the next login may get connection first";
+    expect_text(&node.cli_ok(&["access", ALICE])?, &["connection clients, groups", next_login])?;
+    expect_contractor(node, &cluster.client).context("behind a new connection")?;
+
     node.apply(&gateway.toml().replace("connections.clients", "connections.other"))?;
     wait_no_sas(&client, node, TIMEOUT)?;
     closed.set_nonblocking(true)?;

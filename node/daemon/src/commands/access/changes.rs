@@ -54,7 +54,8 @@ pub fn incomplete(both: [&Gateway; 2]) -> Option<String> {
     let is_same = old.len() == new.len() && old.iter().zip(new).all(|(old, new)| serves_alike(old, new));
     (enforces_rules(both) && !old.is_empty() && !is_same).then(|| {
         "a peer's next login may get another connection or other networks, and so gain access; that is compared only for \
-         managed users, so check other peers with `pontoon access NAME` once the change is applied"
+         managed users, so check other peers with `pontoon access NAME` once the change is applied; a tunnel that stays \
+         open keeps its connection until `pontoon terminate`"
             .to_owned()
     })
 }

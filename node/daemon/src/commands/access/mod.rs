@@ -52,6 +52,16 @@ fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> Control
     let (mut connected, mut notices) = (!memberships.is_empty(), Vec::new());
     let (has_records, mut ways_in) =
         (!peers.issued(&name, managed).is_empty(), other_ways_in(gateway, &user));
+    // A tunnel keeps its connection, which need not be the one that a login selects now.
+    if let Some(id) = id.as_ref().filter(|_| connected) {
+        for (next, _) in peers.of_name(id, managed, gateway) {
+            if memberships.iter().all(|(name, _)| *name != next) {
+                notices.push(format!(
+                    "{user} is connected; the next login may get connection {next} (not counted above)"
+                ));
+            }
+        }
+    }
     if let Some(id) = id.filter(|_| !connected) {
         memberships = peers.of_name(&id, managed, gateway);
         for (name, groups) in peers.of_subjects(&id, managed, gateway).difference(&memberships) {
