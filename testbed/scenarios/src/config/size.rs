@@ -30,17 +30,23 @@ fn large(env: &TestEnv, name: &str, text: &str) -> Result {
 
     cluster.wait_no_moves()?;
     let (before, overflowed) = (cluster.epochs()?, cluster.overflowed()?);
-    let probes = [EchoProbe::start(&cluster.client, fixture.inner()?, Duration::from_millis(5))?];
-    probes[0].wait_for(Instant::now(), 20, TIMEOUT)?;
-    let started = Instant::now();
+    let drops = cluster.edges().map(|edge| cluster.node(edge).drops()).collect::<Result<Vec<_>>>()?;
+    let probe = EchoProbe::start(&cluster.client, fixture.inner()?, Duration::from_millis(5))?;
+    probe.wait_for(Instant::now(), 20, TIMEOUT)?;
+    let (started, first) = (Instant::now(), probe.sent());
     let (apply_s, output) = timed(&["config", "apply", &file])?;
-    probes[0].wait_for(Instant::now(), 20, TIMEOUT)?;
-    let (silence_ms, counted) = (probes[0].longest_silence(started).as_millis(), ProbeCounts::all(&probes));
-    drop(probes);
+    let during = first..probe.sent();
+    probe.wait_for(Instant::now(), 20, TIMEOUT)?;
+    let silence_ms = probe.longest_silence(started).as_millis();
+    let counted = probe.count();
+    // The nodes also count drops while they start.
+    let evidence =
+        format!("no reply to {:?}, apply during {during:?}, earlier drops {drops:?}", probe.lost());
+    drop(probe);
     env.note(format_args!("check {check_s:.1} s, apply {apply_s:.1} s, longest silence {silence_ms} ms"));
     ensure!(output.lines().count() < 200, "apply printed {} lines", output.lines().count());
     ensure!(cluster.epochs()? == before, "segments changed their owner during the apply");
-    cluster.check_lossless(counted, cluster.overflowed()? - overflowed)?;
+    cluster.check_lossless(counted, cluster.overflowed()? - overflowed).context(evidence)?;
 
     // A restarted node reads the revision from its disk.
     fixture.cluster.kill(third)?;
