@@ -146,6 +146,8 @@ fn connect_to_victim(exchange: ExchangeKind, owned: &[bool]) -> Result<(TestClie
         let at_victim = owned.get(usize::from(segment.0)).copied().unwrap_or(false);
         let child = test_client.client().children().first().map(|child| child.spi_in);
         match (at_victim, child) {
+            // A segment that asks for cookies mirrors no half-open SA. The run's unauthenticated burst can cause that.
+            (true, None) if has_sent_cookie(&test_client) => {}
             (true, None) => return Ok((test_client, None)),
             (true, Some(child)) => {
                 test_client.hold();
@@ -161,6 +163,12 @@ fn connect_to_victim(exchange: ExchangeKind, owned: &[bool]) -> Result<(TestClie
         }
     }
     Err(format!("none of {ATTEMPTS} test clients landed on the victim").into())
+}
+
+/// Returns whether a client that holds its IKE_AUTH has sent a second IKE_SA_INIT, besides retransmissions.
+fn has_sent_cookie(test_client: &TestClient) -> bool {
+    let counters = test_client.counters();
+    counters.sent > counters.retransmitted + 1
 }
 
 /// Deletes the client's IKE SA, if it is established.
