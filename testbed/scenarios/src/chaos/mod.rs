@@ -195,6 +195,8 @@ pub fn run(env: &TestEnv, plan: &Plan) -> Result {
     env.note(format_args!("{}", fixture.cluster.fabric.fault_counts()));
     env.note(extra);
     let last = final_reads(&tools)?;
+    // The burst needs a balanced cluster, and a node that several faults have hit declines segments for minutes.
+    fixture.cluster.wait_no_flapping()?;
     visits.push(unauthenticated::send_burst(&fixture.cluster)?);
     let ended = RunRecord { plan, rounds, history, collisions, visits, initial_sas: reported, first, last };
     ended.check(env, &fixture, check)
