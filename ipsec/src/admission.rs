@@ -208,6 +208,10 @@ fn check_peer(connection: &Connection, record: &IkeRecord) -> Result<(), Denial>
 }
 
 fn check_method(connection: &Connection, record: &IkeRecord, utc: Millis) -> Result<(), Denial> {
+    // A record of an older release names no secret, and fits either kind.
+    let has_used = |kind| record.secrets.iter().any(|used| used.kind == kind);
+    let used_psk = has_used(SecretKind::Psk);
+    let used_password = has_used(SecretKind::Password) || has_used(SecretKind::Managed);
     match (&connection.remote_auth, &record.certified, &record.session) {
         (Auth::Certificate(authorities) | Auth::Tls(authorities), Some(path), _) => {
             authorities.revalidate(path, utc.0 / 1_000).map_err(Denial::Certificate)
@@ -222,9 +226,9 @@ fn check_method(connection: &Connection, record: &IkeRecord, utc: Millis) -> Res
             connection.admits_class(classes).then_some(()).ok_or(Denial::Group)
         }
         // The new IKE SA of a rekey collision gets the session only together with the children.
-        (Auth::Radius(_), None, None) if record.children.is_empty() => Ok(()),
-        (Auth::Eap, None, None) => Ok(()),
-        (Auth::Psk, None, None) if record.managed_user().is_none() => Ok(()),
+        (Auth::Radius(_), None, None) if record.children.is_empty() && !used_psk && !used_password => Ok(()),
+        (Auth::Eap, None, None) if !used_psk => Ok(()),
+        (Auth::Psk, None, None) if !used_password => Ok(()),
         _ => Err(Denial::Method),
     }
 }

@@ -45,7 +45,7 @@ fn config_change_deletes_only_unadmitted_sas() {
             false,
         ),
         (|it| it.connections[0].remote_id = IdPattern("Anna@*".into()).into(), None, false),
-        (|it| it.connections[0].remote_auth = Auth::Eap, Some(Denial::Secret), false),
+        (|it| it.connections[0].remote_auth = Auth::Eap, Some(Denial::Method), false),
         (|it| it.secrets.clear(), Some(Denial::Secret), false),
         (|it| it.secrets.truncate(1), Some(Denial::Secret), false),
         (|it| it.secrets = vec![secret("*", PSK)], None, false),
@@ -107,6 +107,25 @@ fn records_of_an_older_release_are_checked_without_their_secrets() {
     assert_eq!(edited(|it| it.secrets[1] = secret("anna@example.org", "a new key")), (None, true));
     let without_ppk: Edit = |it| (it.ppks, it.connections[0].ppk.required) = (Vec::new(), true);
     assert_eq!(edited(without_ppk), (Some(Denial::Secret), false));
+}
+
+#[test]
+fn another_method_ends_the_tunnel_although_the_peer_has_both_secrets() {
+    let corp = Corp::new(Key::P256);
+    let both = Gateway { secrets: policy().secrets, ..eap::policy(&corp) };
+    let with = |remote_auth| {
+        let mut gateway = both.clone();
+        gateway.connections[0].remote_auth = remote_auth;
+        gateway
+    };
+    let mut by_password = Lab::with(with(Auth::Eap));
+    eap::try_log_in(&mut by_password, &corp, eap::ANNA, eap::PASSWORD);
+    let mut by_key = Lab::new();
+    by_key.connect(client_config("anna"));
+    for (lab, own, other) in [(by_password, Auth::Eap, Auth::Psk), (by_key, Auth::Psk, Auth::Eap)] {
+        assert_eq!(admission::deletion(&with(own), &lab.only(), NOW), None);
+        assert_eq!(admission::deletion(&with(other), &lab.only(), NOW), Some(Deletion::Ike(Denial::Method)));
+    }
 }
 
 #[test]
