@@ -312,10 +312,11 @@ impl RouteManager {
             outcome.errors = bypass.enforce(&self.netlink, tun).await?;
         }
 
-        // Add blackholes before TUN routes, and remove TUN routes before blackholes.
+        // A blackhole without its TUN route would override a wider TUN route, so it is added last and removed first.
+        // All additions precede the removals, so an address in both the old and the new networks always has a blackhole.
         let routes = |via, metric| networks.iter().map(move |&to| Route { to, via, metric });
         let opening = tun.filter(|_| open).into_iter().flat_map(|tun| routes(Via::Link(tun), METRIC_OPEN));
-        let wanted: Vec<Route> = routes(Via::Blackhole, METRIC_BLACKHOLE).chain(opening).collect();
+        let wanted: Vec<Route> = opening.chain(routes(Via::Blackhole, METRIC_BLACKHOLE)).collect();
         let mut found: BTreeMap<Route, RouteEntry> = ours.iter().map(|entry| (entry.route, *entry)).collect();
         let sources = self.sources(addresses).await?;
         let mut missing = Vec::new();
@@ -346,7 +347,7 @@ impl RouteManager {
         }
         let (blackholes, opened): (Vec<_>, Vec<_>) =
             found.into_values().partition(|entry| entry.route.via == Via::Blackhole);
-        for batch in opened.chunks(BATCH_MAX).chain(blackholes.chunks(BATCH_MAX)) {
+        for batch in blackholes.chunks(BATCH_MAX).chain(opened.chunks(BATCH_MAX)) {
             let results = join_all(batch.iter().map(|&entry| self.netlink.remove_route(entry))).await;
             outcome.errors.extend(results.into_iter().filter_map(Result::err));
         }

@@ -10,7 +10,9 @@
 //! Each test runs on a thread in its gateway's namespace. Without permission to create namespaces, it prints a skip
 //! message and passes.
 
-use std::net::IpAddr;
+use std::future::poll_fn;
+use std::net::{IpAddr, UdpSocket};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -172,6 +174,28 @@ fn routes_use_tun_and_fail_closed_without_it() {
         RouteManager::purge().await.unwrap();
         assert_eq!(route_counts().await, (0, 0));
         assert!(text("ip route").contains("default via 192.0.2.50"), "other programs' routes are unchanged");
+    });
+}
+
+#[test]
+fn address_stays_routed_while_its_prefix_changes() {
+    in_test_env(async |_| {
+        let _tun = open_tun();
+        let (_steering, mut routes) = Steering::up(config()).await.unwrap();
+        let wide = [network("172.20.0.0/16")];
+        let narrow = Vec::from_iter((0..=255).map(|n| network(&format!("172.20.{n}.0/24"))));
+        routes.set(&wide).await.unwrap();
+        let is_routed = || UdpSocket::bind("0.0.0.0:0").unwrap().connect("172.20.128.1:9").is_ok();
+        for networks in [&narrow[..], &wide] {
+            let mut setting = pin!(routes.set(networks));
+            // Runs whenever `set` resumes, and so after each batch of routes.
+            let observed = poll_fn(|context| {
+                assert!(is_routed(), "during the change to {} networks", networks.len());
+                setting.as_mut().poll(context)
+            });
+            observed.await.unwrap();
+            assert_eq!(route_counts().await, (networks.len(), networks.len()));
+        }
     });
 }
 
