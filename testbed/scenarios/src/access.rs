@@ -148,6 +148,19 @@ fn users(env: &TestEnv) -> Result {
     expect_text(&node.cli_ok(&["access", ALICE])?, &["connection clients, groups", next_login])?;
     expect_contractor(node, &cluster.client).context("behind a new connection")?;
 
+    // The tunnel also keeps its rules and its selectors.
+    let wider =
+        toml.replace(NET, "10.10.0.0/23") + "[access.far]\ngroups = 'contractors'\nto = '10.10.1.1'\n";
+    std::fs::write(&file, &wider)?;
+    let gains = "group contractors, peer alice:\n  gains access to 10.10.1.1\n";
+    expect_text(&node.cli_ok(&["config", "diff", &file])?, &[gains])?;
+    node.apply(&wider)?;
+    expect_text(&node.cli_ok(&["access", ALICE, "10.10.1.1"])?, &["allowed", "no child SA"])?;
+    ensure!(
+        !node.cli_ok(&["access", ALICE, "10.10.0.9:7"])?.contains("no child SA"),
+        "that one is negotiated"
+    );
+
     node.apply(&gateway.toml().replace("connections.clients", "connections.other"))?;
     wait_no_sas(&client, node, TIMEOUT)?;
     closed.set_nonblocking(true)?;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
 use ipsec::policy::access::Grant;
-use ipsec::policy::{Connection, Gateway, IdPattern, Selector};
+use ipsec::policy::{Connection, Gateway, IdPattern, ManagedUser, Selector};
 use ipsec::types::Millis;
 use node_api::access::AccessChange;
 use node_config::networks::selector_text;
@@ -83,14 +83,17 @@ fn classes(both: [&Gateway; 2], peers: &Peers<'_>) -> BTreeMap<[Memberships; 2],
     for name in both.iter().flat_map(|it| &it.connections).map(|it| &it.name) {
         add(format!("connection {name}"), both.map(|_| Memberships::from([(name.clone(), Vec::new())])));
     }
+    let of_user = |user: &ManagedUser| both.map(|it| peers.of_name(&user.name.identity(), Some(user), it));
     for user in peers.state.users().after(None) {
-        add(
-            format!("user {}", user.name),
-            both.map(|it| peers.of_name(&user.name.identity(), Some(user), it)),
-        );
+        add(format!("user {}", user.name), of_user(user));
     }
-    for record in peers.state.records().filter(|record| record.managed_user().is_none()) {
-        add(format!("peer {}", record.peer_id), both.map(|it| peers.of_tunnel(record, it)));
+    for record in peers.state.records() {
+        let open = both.map(|it| peers.of_tunnel(record, it));
+        // The entry of a user stands for the tunnel too, unless that keeps a connection that a login does not get.
+        let stands_for = |user| open.iter().zip(of_user(user)).all(|(open, next)| open.is_subset(&next));
+        if !peers.state.user_of(record).filter(|_| record.managed_user().is_some()).is_some_and(stands_for) {
+            add(format!("peer {}", record.peer_id), open);
+        }
     }
     classes
 }

@@ -47,8 +47,9 @@ fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> Control
     let (managed, own) = (peers.state.users().get(&name), peers.state.records_of_user(&name));
     let id =
         managed.map(|it| it.name.identity()).or_else(|| gateway.matching.identity(&IdPattern(user.clone())));
-    let tunnels = peers.state.records().filter(|record| own.contains(&record.spi) || text.matches(record));
-    let mut memberships: Memberships = tunnels.flat_map(|record| peers.of_tunnel(record, gateway)).collect();
+    let mut tunnels =
+        Vec::from_iter(peers.state.records().filter(|it| own.contains(&it.spi) || text.matches(it)));
+    let mut memberships: Memberships = tunnels.iter().flat_map(|it| peers.of_tunnel(it, gateway)).collect();
     let (mut connected, mut notices) = (!memberships.is_empty(), Vec::new());
     let (has_records, mut ways_in) =
         (!peers.issued(&name, managed).is_empty(), other_ways_in(gateway, &user));
@@ -78,8 +79,8 @@ fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> Control
         }
         // Any RADIUS user can claim a name, so such a tunnel stands only for a login that is expected there.
         let unverified = id.unverified();
-        let tunnels = peers.state.records_of_peer(&unverified);
-        let mut claimed: Memberships = tunnels.flat_map(|record| peers.of_tunnel(record, gateway)).collect();
+        tunnels = peers.state.records_of_peer(&unverified).collect();
+        let mut claimed: Memberships = tunnels.iter().flat_map(|it| peers.of_tunnel(it, gateway)).collect();
         claimed.retain(|(name, _)| memberships.iter().any(|(expected, _)| expected == name));
         if !claimed.is_empty() {
             notices.push(format!(
@@ -152,7 +153,13 @@ fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> Control
             grants: grants.into_iter().map(show).collect(),
         });
     }
-    let allowed = wanted.map(|_| connections.iter().any(|it| !it.grants.is_empty()));
+    let allowed = wanted.as_ref().map(|_| connections.iter().any(|it| !it.grants.is_empty()));
+    let mut children = tunnels.iter().flat_map(|it| &it.children);
+    if connected && allowed == Some(true) && !children.any(|it| it.mapped_local().iter().any(is_wanted)) {
+        notices.push(format!(
+            "{user} has negotiated no child SA for the destination, and must request it, as by reconnecting"
+        ));
+    }
     Ok(Access { user, connected, destination, allowed, connections, notices })
 }
 
