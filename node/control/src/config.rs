@@ -251,6 +251,7 @@ impl<B: ConfigStore> Handle<call::ConfigRollback> for B {
              or the cluster cannot revoke them"
                 .to_owned()
         }));
+        notices.extend(gains(&self.access_changes(change.gateway.clone()).await?));
         // A revision that came after the checks may have revoked or renewed a certificate.
         change.commit(self, notices, |_| self.config_apply(source, None, None, Some(checked))).await
     }

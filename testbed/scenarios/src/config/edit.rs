@@ -101,6 +101,8 @@ fn two_administrators(env: &TestEnv) -> Result {
         0,
         &["undoes earlier changes of", "connections.guests"],
     )?;
+    expect("pontoon config rollback 7", 0, &["revision 10 is"])?;
+    expect("pontoon config rollback 9", 0, &["widens the access of"])?;
 
     fixture.cluster.kill_and_settle(second)?;
     let silent = format!("{second} has not confirmed it");
