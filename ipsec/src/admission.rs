@@ -241,12 +241,8 @@ fn check_secrets(gateway: &Gateway, connection: &Connection, record: &IkeRecord)
         }
         let allowed = used.kind != SecretKind::Ppk || connection.ppk.allows(&used.ppk_id);
         let now = used.counterpart(gateway, record).filter(|_| allowed);
-        // A wildcard entry with another value does not replace the peer's own entry: that one was removed.
-        now.is_some_and(|now| {
-            now.digest == used.digest
-                || gateway.is_own_entry(used.kind, &now.pattern, &record.peer_id)
-                || gateway.has_secret_for(used.kind, &used.pattern)
-        })
+        // A secret remains as long as its value or its element of `ids` does.
+        now.is_some_and(|now| now.digest == used.digest || gateway.has_secret_for(used.kind, &used.pattern))
     };
     // These two also hold for records that do not name their secrets.
     let selectable = secret_kind(connection).is_none_or(|kind| {

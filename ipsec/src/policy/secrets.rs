@@ -164,14 +164,6 @@ impl Gateway {
         ids.any(|id| id.0.eq_ignore_ascii_case(&pattern.0))
     }
 
-    /// Returns true if `pattern` names this peer and no other.
-    pub(crate) fn is_own_entry(&self, kind: SecretKind, pattern: &IdPattern, peer: &Identity) -> bool {
-        match kind {
-            SecretKind::Ppk => pattern.is_exact(),
-            _ => self.matching.rank(pattern, peer) == Some(RANK_EXACT),
-        }
-    }
-
     /// A PPK_ID has no type or structure.
     pub(super) fn matching_of(&self, kind: SecretKind) -> Matching {
         if kind == SecretKind::Ppk { Matching::Text } else { self.matching }

@@ -110,6 +110,16 @@ fn records_of_an_older_release_are_checked_without_their_secrets() {
 }
 
 #[test]
+fn a_new_own_key_does_not_replace_a_removed_wildcard_key() {
+    let mut lab = Lab::new();
+    lab.connect(client_config("anna"));
+    lab.gateway.secrets.push(secret("anna@example.org", "her own key"));
+    assert_eq!(admission::deletion(&lab.gateway, &lab.only(), NOW), None);
+    lab.gateway.secrets.remove(0);
+    assert_eq!(admission::deletion(&lab.gateway, &lab.only(), NOW), Some(Deletion::Ike(Denial::Secret)));
+}
+
+#[test]
 fn another_method_ends_the_tunnel_although_the_peer_has_both_secrets() {
     let corp = Corp::new(Key::P256);
     let both = Gateway { secrets: policy().secrets, ..eap::policy(&corp) };
