@@ -25,17 +25,18 @@ use super::{METRIC_BLACKHOLE, METRIC_OPEN, default_route, rules};
 const TABLE_DIRECT: u8 = 213;
 const TABLE_PEERS: u8 = 214;
 
-/// The rules and tables that should exist. The default is none.
-#[derive(Debug, Default)]
+/// What the rules and tables should provide. The default is nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Bypass {
-    /// In order.
-    rules: Vec<Rule>,
-    /// The destinations of table 213.
-    direct: BTreeSet<Network>,
+    members: BTreeSet<IpAddr>,
+    /// Those of `members` that the main table routes into the TUN.
+    routed_members: BTreeSet<IpAddr>,
+    /// As in `RoutePlan`.
+    peer_networks: BTreeSet<Network>,
+    peer_sources: BTreeSet<Network>,
+    default_sources: Ranges,
     /// The destinations of table 214; `None` keeps those that it has.
     peers: Option<BTreeSet<IpAddr>>,
-    /// The sources whose packets take a default route into the TUN.
-    default_sources: Ranges,
 }
 
 impl Bypass {
@@ -46,39 +47,55 @@ impl Bypass {
         members: &[IpAddr],
         peers: Option<&BTreeSet<IpAddr>>,
     ) -> Bypass {
-        // The order of the rules must not depend on that of the members.
-        let mut members = if plan.bypasses { members.to_vec() } else { Vec::new() };
-        members.sort_unstable();
-        let mut bypass = Bypass {
-            peers: peers.cloned(),
+        let members: BTreeSet<IpAddr> = members.iter().copied().filter(|_| plan.bypasses).collect();
+        Bypass {
+            routed_members: members.iter().copied().filter(|member| routed.contains(*member)).collect(),
+            members,
+            peer_networks: plan.peer_networks.clone(),
+            peer_sources: plan.peer_sources.clone(),
             default_sources: plan.default_sources.clone(),
-            ..Bypass::default()
-        };
+            peers: peers.cloned(),
+        }
+    }
+
+    /// Adds all that `other` provides.
+    pub(super) fn add_all(&mut self, other: &Bypass) {
+        self.members.extend(&other.members);
+        self.routed_members.extend(&other.routed_members);
+        self.peer_networks.extend(&other.peer_networks);
+        self.peer_sources.extend(&other.peer_sources);
+        self.default_sources.add_all(&other.default_sources);
+        if let Some(peers) = &mut self.peers {
+            peers.extend(other.peers.iter().flatten());
+        }
+    }
+
+    /// Returns the rules in order.
+    fn rules(&self) -> Vec<Rule> {
+        let mut all = Vec::new();
         let mut add = |table, packets: &[Packets]| {
-            bypass.rules.extend(packets.iter().map(|&packets| rules::rule(packets, Action::Lookup(table))));
+            all.extend(packets.iter().map(|&packets| rules::rule(packets, Action::Lookup(table))));
         };
-        let inside: Vec<IpAddr> = members.iter().copied().filter(|member| routed.contains(*member)).collect();
         for ipv6 in [false, true] {
             let of_family = |address: &IpAddr| address.is_ipv6() == ipv6;
-            let to = |members: &[IpAddr]| {
+            let to = |members: &BTreeSet<IpAddr>| {
                 members.iter().copied().filter(of_family).map(Packets::OwnTo).collect::<Vec<_>>()
             };
             let outer = [(UDP, Some(PORT_IKE)), (UDP, Some(PORT_NAT_T)), (ESP, None)]
                 .map(|(protocol, port)| Packets::Own { ipv6, protocol, port });
-            add(TABLE_DIRECT, &to(&inside));
-            if plan.peer_networks.iter().any(|network| of_family(&network.address)) {
+            add(TABLE_DIRECT, &to(&self.routed_members));
+            if self.peer_networks.iter().any(|network| of_family(&network.address)) {
                 add(TABLE_DIRECT, &outer);
             }
-            let sources = plan.peer_sources.iter().filter(|network| of_family(&network.address));
+            let sources = self.peer_sources.iter().filter(|network| of_family(&network.address));
             let sources: Vec<Packets> = sources.copied().map(Packets::From).collect();
             if !sources.is_empty() {
-                add(TABLE_MAIN, &[&outer[..], &to(&members)].concat());
+                add(TABLE_MAIN, &[&outer[..], &to(&self.members)].concat());
                 add(TABLE_PEERS, &sources);
             }
         }
-        bypass.rules.extend(default_route::rules(&plan.default_sources));
-        bypass.direct = plan.peer_networks.iter().copied().chain(inside.into_iter().map(host)).collect();
-        bypass
+        all.extend(default_route::rules(&self.default_sources));
+        all
     }
 
     /// Returns the members to which an earlier process left a bypass.
@@ -102,11 +119,13 @@ impl Bypass {
         netlink: &Netlink,
         tun: Option<u32>,
     ) -> Result<Vec<NetlinkError>, NetlinkError> {
-        let found_rules = netlink.rules().await?;
-        if found_rules.is_empty() && self.rules.is_empty() {
+        let (found_rules, wanted_rules) = (netlink.rules().await?, self.rules());
+        if found_rules.is_empty() && wanted_rules.is_empty() {
             return Ok(Vec::new());
         }
-        let direct = Ranges::of(self.direct.iter().copied());
+        let mut networks = self.peer_networks.clone();
+        networks.extend(self.routed_members.iter().copied().map(host));
+        let direct = Ranges::of(networks.iter().copied());
         let is_relevant = |route: &TableRoute, protocol: u8| match route.table {
             TABLE_MAIN => {
                 let to = route.route.to;
@@ -119,8 +138,8 @@ impl Bypass {
         };
         let (foreign, found): (BTreeSet<_>, BTreeSet<_>) =
             netlink.table_routes(is_relevant).await?.into_iter().partition(|route| route.table == TABLE_MAIN);
-        let mut wanted = direct_routes(&self.direct, &foreign);
-        if self.rules.iter().any(|rule| rule.action == Action::Lookup(TABLE_PEERS)) {
+        let mut wanted = direct_routes(&networks, &foreign);
+        if !self.peer_sources.is_empty() {
             wanted.extend(self.peer_routes(&found, tun));
         }
         let defaults = default_route::networks(&self.default_sources);
@@ -130,11 +149,12 @@ impl Bypass {
         for route in wanted.difference(&found) {
             errors.extend(netlink.put_table_route(*route).await.err());
         }
-        errors.extend(rules::replace(netlink, &found_rules, &self.rules).await.err());
+        errors.extend(rules::replace(netlink, &found_rules, &wanted_rules).await.err());
         // A route that has changed its next hop was replaced above.
         let key = |route: &TableRoute| (route.table, route.route.to, route.route.metric);
         let kept: BTreeSet<_> = wanted.iter().map(key).collect();
-        for route in found.iter().filter(|route| !kept.contains(&key(route))) {
+        // As in the main table, a blackhole is added after its TUN route, and removed before it.
+        for route in found.iter().rev().filter(|route| !kept.contains(&key(route))) {
             errors.extend(netlink.remove_table_route(*route).await.err());
         }
         Ok(errors)

@@ -67,6 +67,8 @@ pub struct RouteManager {
     members: Vec<IpAddr>,
     /// The outer addresses of connected peers that are routed into their tunnels; `None` while they are unknown.
     peers: Option<BTreeSet<IpAddr>>,
+    /// What the rules and the other tables provide since the last reconciliation.
+    bypass: Bypass,
     tunnel_routes: watch::Sender<TunnelRoutes>,
 }
 
@@ -111,6 +113,7 @@ impl RouteManager {
             plan: RoutePlan::default(),
             members: Vec::new(),
             peers: None,
+            bypass: Bypass::default(),
             tunnel_routes: watch::Sender::default(),
         }
     }
@@ -147,6 +150,13 @@ impl RouteManager {
         let (networks, previous) = (plan.networks(), std::mem::replace(&mut self.plan, plan));
         self.members = members;
         self.set(&networks).await.inspect_err(|_| self.plan = previous)
+    }
+
+    /// Has the next `apply` route these addresses of peers too, before it removes the networks that contain them.
+    pub fn add_peers(&mut self, peers: BTreeSet<IpAddr>) {
+        if let Some(known) = &mut self.peers {
+            known.extend(peers);
+        }
     }
 
     /// Replaces the members and the routed outer addresses of peers. The reconciler retries and reports what fails.
@@ -307,11 +317,6 @@ impl RouteManager {
         let guard = self.guard.enforce(policy).and(source_guard).err();
         let mut outcome = Outcome { guard, conflicts, leaks, ..Outcome::default() };
 
-        if open {
-            let bypass = Bypass::new(&self.plan, &covered, &self.members, self.peers.as_ref());
-            outcome.errors = bypass.enforce(&self.netlink, tun).await?;
-        }
-
         // A blackhole without its TUN route would override a wider TUN route, so it is added last and removed first.
         // All additions precede the removals, so an address in both the old and the new networks always has a blackhole.
         let routes = |via, metric| networks.iter().map(move |&to| Route { to, via, metric });
@@ -331,6 +336,36 @@ impl RouteManager {
                 missing.push((route, source, entry.is_some()));
             }
         }
+
+        let bypass = Bypass::new(&self.plan, &covered, &self.members, self.peers.as_ref());
+        // An address may move between the main table and another, so the old bypass stays while the main table changes.
+        let mut both = bypass.clone();
+        if !(missing.is_empty() && found.is_empty()) {
+            both.add_all(&self.bypass);
+        }
+        if open {
+            outcome.errors = both.enforce(&self.netlink, tun).await?;
+        }
+        self.change_main_table(&missing, found.into_values(), &mut outcome).await;
+        if open && both != bypass {
+            outcome.errors.extend(bypass.enforce(&self.netlink, tun).await?);
+        }
+        self.bypass = bypass;
+        if let Some(unsaved) = unsaved
+            && let Err(error) = self.save(unsaved).await
+        {
+            outcome.guard.get_or_insert(error);
+        }
+        Ok(outcome)
+    }
+
+    /// Adds the `missing` routes in order, each with its source and whether it replaces one. Then removes the `outdated`.
+    async fn change_main_table(
+        &self,
+        missing: &[(Route, Option<IpAddr>, bool)],
+        outdated: impl Iterator<Item = RouteEntry>,
+        outcome: &mut Outcome,
+    ) {
         for batch in missing
             .chunk_by(|a, b| a.0.via == b.0.via)
             .flat_map(|it| it.chunks(BATCH_MAX))
@@ -346,17 +381,11 @@ impl RouteManager {
             }
         }
         let (blackholes, opened): (Vec<_>, Vec<_>) =
-            found.into_values().partition(|entry| entry.route.via == Via::Blackhole);
+            outdated.partition(|entry| entry.route.via == Via::Blackhole);
         for batch in blackholes.chunks(BATCH_MAX).chain(opened.chunks(BATCH_MAX)) {
             let results = join_all(batch.iter().map(|&entry| self.netlink.remove_route(entry))).await;
             outcome.errors.extend(results.into_iter().filter_map(Result::err));
         }
-        if let Some(unsaved) = unsaved
-            && let Err(error) = self.save(unsaved).await
-        {
-            outcome.guard.get_or_insert(error);
-        }
-        Ok(outcome)
     }
 
     /// Returns the destinations to which the kernel forwards packets through the TUN.

@@ -31,7 +31,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{sleep, timeout};
 
 use super::health::sources;
-use super::peer_routes::member_addresses;
+use super::peer_routes::{member_addresses, peer_addresses};
 use super::steering::SteeringContext;
 use crate::runtime::notifications::next_applied;
 
@@ -85,13 +85,14 @@ pub async fn run(routes: &Mutex<RouteManager>, context: &SteeringContext) -> ! {
     }
 }
 
-/// Routes the networks of `gateway` together with the learned prefixes.
+/// Routes the networks of `gateway` together with the learned prefixes and the addresses of its connected peers.
 pub async fn route(
     routes: &mut RouteManager,
     gateway: &Gateway,
     context: &SteeringContext,
 ) -> Result<(), SteeringError> {
     let state = context.member.get().map(|cluster| cluster.state()).unwrap_or_default();
+    routes.add_peers(peer_addresses(&state, gateway));
     route_learned(routes, gateway, &state, context).await
 }
 

@@ -67,9 +67,13 @@ pub async fn run(routes: &Mutex<RouteManager>, context: &SteeringContext) -> ! {
         if changed || !is_complete {
             members = member_addresses(&state);
             // Without a configuration the peers are unknown, and the blackholes of an earlier process stay.
-            let addresses =
-                (gateway.revision > 0).then(|| peers.addresses.values().flatten().copied().collect());
-            routes.lock().await.set_peers(members.clone(), addresses).await;
+            let addresses = (gateway.revision > 0).then(|| peers.all());
+            let mut routes = routes.lock().await;
+            // A revision that has come into force meanwhile may route other addresses.
+            if enforced.has_changed().is_ok_and(|has_changed| has_changed) {
+                continue;
+            }
+            routes.set_peers(members.clone(), addresses).await;
         }
         progress.send_modify(|reached| *reached = index.max(*reached));
     }
@@ -78,6 +82,11 @@ pub async fn run(routes: &Mutex<RouteManager>, context: &SteeringContext) -> ! {
 /// Returns the `advertise` addresses of all members.
 pub fn member_addresses(state: &State) -> Vec<IpAddr> {
     conflicts::members(state).into_iter().map(|(_, ip)| ip).collect()
+}
+
+/// Returns the addresses that `gateway` routes for the IKE SAs of `state`.
+pub fn peer_addresses(state: &State, gateway: &Gateway) -> BTreeSet<IpAddr> {
+    Peers::of(state, gateway).all()
 }
 
 /// The addresses that are routed while their IKE SAs exist.
@@ -101,6 +110,10 @@ impl Peers {
             }
         }
         peers
+    }
+
+    fn all(&self) -> BTreeSet<IpAddr> {
+        self.addresses.values().flatten().copied().collect()
     }
 
     /// Returns true if the addresses of the IKE SA have changed.

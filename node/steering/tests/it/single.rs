@@ -10,8 +10,9 @@
 //! Each test runs on a thread in its gateway's namespace. Without permission to create namespaces, it prints a skip
 //! message and passes.
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -178,24 +179,48 @@ fn routes_use_tun_and_fail_closed_without_it() {
 }
 
 #[test]
-fn address_stays_routed_while_its_prefix_changes() {
+fn peer_stays_reachable_while_its_routes_change() {
     in_test_env(async |_| {
         let _tun = open_tun();
+        run("ip route add default via 192.0.2.50");
         let (_steering, mut routes) = Steering::up(config()).await.unwrap();
-        let wide = [network("172.20.0.0/16")];
-        let narrow = Vec::from_iter((0..=255).map(|n| network(&format!("172.20.{n}.0/24"))));
-        routes.set(&wide).await.unwrap();
-        let is_routed = || UdpSocket::bind("0.0.0.0:0").unwrap().connect("172.20.128.1:9").is_ok();
-        for networks in [&narrow[..], &wide] {
-            let mut setting = pin!(routes.set(networks));
-            // Runs whenever `set` resumes, and so after each batch of routes.
-            let observed = poll_fn(|context| {
-                assert!(is_routed(), "during the change to {} networks", networks.len());
-                setting.as_mut().poll(context)
+        let peer = "172.20.0.1";
+        routes.set(&[network(peer)]).await.unwrap();
+        routes.set_peers(Vec::new(), Some(BTreeSet::new())).await;
+        let steps = [
+            "remote_ts = '172.20.0.0/24'",
+            "remote_ts = '172.20.0.0/16'",
+            "remote_ts = '172.20.0.1'",
+            "remote_ts = 'dynamic'",
+            "remote_ts = ['dynamic', '172.20.0.1']",
+            "remote_ts = '0.0.0.0/0', routes = '0.0.0.0/0'",
+            "remote_ts = 'dynamic'",
+            "remote_ts = '172.20.0.0/24'",
+        ];
+        for (step, remote) in steps.into_iter().enumerate() {
+            let toml = format!(
+                "version = 1\n[connections.c]\nlocal = {{ id = 'gw', auth = 'psk' }}\nremote = {{ auth = 'psk' }}\n\
+                 children.net = {{ local_ts = '10.10.0.0/24', {remote} }}"
+            );
+            let source = GatewaySource { toml, ..GatewaySource::default() }.with_dialect(Dialect::LATEST);
+            let peers = BTreeSet::from_iter(remote.ends_with("'dynamic'").then(|| peer.parse().unwrap()));
+            routes.add_peers(peers.clone());
+            let mut applying = pin!(async {
+                routes.apply(RoutePlan::of(&compile(&source, 1).unwrap()), Vec::new()).await.unwrap();
+                routes.set_peers(Vec::new(), Some(peers)).await;
             });
-            observed.await.unwrap();
-            assert_eq!(route_counts().await, (networks.len(), networks.len()));
+            // Runs whenever the change resumes, and so after each netlink request.
+            let observed = poll_fn(|context| {
+                let inner = device_towards(&format!("{peer} from 10.10.0.80 iif in0"));
+                assert_eq!(inner.as_deref(), Some(TUN), "step {step}");
+                let outer = device_towards(&format!("{peer} ipproto udp sport 4500"));
+                assert!(step == 0 || outer.as_deref() == Some("out0"), "step {step}: ESP goes to {outer:?}");
+                applying.as_mut().poll(context)
+            });
+            observed.await;
         }
+        assert_eq!(route_counts().await, (1, 1));
+        assert!(!run("ip rule").contains("10.10.0.0/24"), "the rules of earlier steps are gone");
     });
 }
 

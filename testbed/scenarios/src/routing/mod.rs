@@ -141,6 +141,18 @@ fn hosts(env: &TestEnv, steering: &'static str) -> Result {
         place(&cluster, &branch, third)?;
         check(&cluster).context("with unicast frames")?;
     }
+    // With `remote.address`, the client's route moves to the main table, and back without it.
+    let fixed = format!("[connections.carol]\nremote.address = '{}'\n", carol.address);
+    let (node, fixed) = (cluster.any()?, toml.replace("[connections.carol]\n", &fixed));
+    for toml in [&fixed, &toml] {
+        std::thread::scope(|scope| -> Result {
+            let applying = scope.spawn(|| node.apply(toml));
+            while !applying.is_finished() {
+                cluster.server.run("ping", &["-nq", "-i0.002", "-c200", &carol.address.to_string()])?;
+            }
+            applying.join().map_err(|_| "the apply has panicked")?.map(drop)
+        })?;
+    }
     expect_no_cleartext(&cluster)?;
 
     // A client at an address in the branch's network cannot take that address over.
