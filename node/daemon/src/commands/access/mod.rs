@@ -157,7 +157,7 @@ fn describe(call: call::Access, peers: &Peers<'_>, gateway: &Gateway) -> Control
     let mut children = tunnels.iter().flat_map(|it| &it.children);
     if connected && allowed == Some(true) && !children.any(|it| it.mapped_local().iter().any(is_wanted)) {
         notices.push(format!(
-            "{user} has negotiated no child SA for the destination, and must request it, as by reconnecting"
+            "{user} has no child SA for the destination yet; unless the gateway starts one, the peer must, as by reconnecting"
         ));
     }
     Ok(Access { user, connected, destination, allowed, connections, notices })
