@@ -154,9 +154,7 @@ impl RouteManager {
 
     /// Has the next `apply` route these addresses of peers too, before it removes the networks that contain them.
     pub fn add_peers(&mut self, peers: BTreeSet<IpAddr>) {
-        if let Some(known) = &mut self.peers {
-            known.extend(peers);
-        }
+        self.peers.get_or_insert_default().extend(peers);
     }
 
     /// Replaces the members and the routed outer addresses of peers. The reconciler retries and reports what fails.

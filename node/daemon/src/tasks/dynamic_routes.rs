@@ -91,9 +91,11 @@ pub async fn route(
     gateway: &Gateway,
     context: &SteeringContext,
 ) -> Result<(), SteeringError> {
-    let state = context.member.get().map(|cluster| cluster.state()).unwrap_or_default();
-    routes.add_peers(peer_addresses(&state, gateway));
-    route_learned(routes, gateway, &state, context).await
+    let state = context.member.get().map(|cluster| cluster.state());
+    if let Some(state) = &state {
+        routes.add_peers(peer_addresses(state, gateway));
+    }
+    route_learned(routes, gateway, &state.unwrap_or_default(), context).await
 }
 
 async fn route_learned(
@@ -105,6 +107,12 @@ async fn route_learned(
     let host = if state.learned().is_empty() { Arc::default() } else { context.gateway.inspect_host().await };
     sources::follow_cluster_version(routes, state);
     routes.apply(RoutePlan::with_learned(gateway, state.learned(), &host), member_addresses(state)).await
+}
+
+/// Returns true if the child has `learn` in `gateway`. The prefixes of any other are forgotten.
+pub fn learns(gateway: &Gateway, name: &ChildName) -> bool {
+    let mut children = gateway.connection(&name.connection).into_iter().flat_map(|it| &it.children);
+    children.any(|it| it.name == name.child && it.link.as_ref().is_some_and(|link| link.learn.is_some()))
 }
 
 /// Returns the learned prefixes of each child.
@@ -291,8 +299,12 @@ impl Task<'_> {
             // Another revision may have been routed, and more routes committed, during the wait for the lock.
             let gateway = self.context.gateway.load().clone();
             let current = self.cluster.state();
-            route_learned(&mut routes, &gateway, &current, self.context).await?;
-            self.routed = Some(prefixes(&current));
+            // A newer revision without `learn` makes the owner forget prefixes that it may route by other settings.
+            let has_none = |name| learns(&gateway, name) && current.learned().get(name).is_none();
+            if self.context.gateway.is_up_to_date(&current) || !self.links.keys().any(has_none) {
+                route_learned(&mut routes, &gateway, &current, self.context).await?;
+                self.routed = Some(prefixes(&current));
+            }
         }
         tables.publish(self.gateway.publish_table.filter(|_| duties.publishes), &self.published).await?;
 

@@ -186,8 +186,8 @@ fn peer_stays_reachable_while_its_routes_change() {
         let (_steering, mut routes) = Steering::up(config()).await.unwrap();
         let peer = "172.20.0.1";
         routes.set(&[network(peer)]).await.unwrap();
-        routes.set_peers(Vec::new(), Some(BTreeSet::new())).await;
         let steps = [
+            "remote_ts = 'dynamic'",
             "remote_ts = '172.20.0.0/24'",
             "remote_ts = '172.20.0.0/16'",
             "remote_ts = '172.20.0.1'",
