@@ -93,6 +93,13 @@ fn routes(env: &TestEnv) -> Result {
     ensure!(!leaks(&cloud.cluster)?, "cleartext after a restart");
     ensure!(cloud.wait_converged()? == owners, "rebalancing has moved a tunnel");
     let node = cloud.cluster.any()?;
+    write_files(cloud.cluster.dir(), &[("clients.psk", PSK)])?;
+    for (child, forgets) in [("children.net", false), ("children.all", true)] {
+        let file = cloud.cluster.path("renamed.toml");
+        std::fs::write(&file, cloud::gateway().replace("children.net", child))?;
+        let diff = node.cli_ok(&["config", "diff", &file.to_string_lossy()])?;
+        ensure!(diff.contains("forgets the learned prefixes") == forgets, "with {child}: {diff}");
+    }
     for name in TUNNELS {
         expect_exit(node, &["routes", "forget", name], 6, "in clear")?;
         node.cli_ok(&["routes", "forget", name, "--accept-risk", "cleartext"])?;

@@ -42,6 +42,7 @@ use crate::cluster::stats;
 use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::commands::name_of;
 use crate::daemon::Daemon;
+use crate::tasks::dynamic_routes::learns;
 
 /// Time allowed for live nodes to enforce a committed revision.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -351,7 +352,8 @@ fn new_conflicts(
     found.into_iter().map(|(text, names)| format!("on {}: {text}", names.join(", "))).collect()
 }
 
-/// Returns the counts, and notices that name the peers whose connections end or that may lack a required PPK.
+/// Returns the counts, and notices that name the peers whose connections end or that may lack a required PPK, and
+/// the children whose learned prefixes are forgotten.
 fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (ConfigImpact, Vec<String>) {
     let mut interrupted: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     let (mut unknown_ppk, mut remapped) = (BTreeSet::new(), BTreeSet::new());
@@ -401,5 +403,14 @@ fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (Con
         let peers = abridged(&Vec::from_iter(unknown_ppk), PEERS_NAMED_MAX, ", ");
         format!("the tunnels of {peers} stay up but may lack the required PPK; pontoon terminate ends them")
     });
-    (impact, notices.chain(ppk_notice).collect())
+    let learners = state.learned().iter().map(|(name, _)| name);
+    let forgotten = Vec::from_iter(learners.filter(|name| !learns(new, name)).map(ToString::to_string));
+    let learned_notice = (!forgotten.is_empty()).then(|| {
+        let children = abridged(&forgotten, PEERS_NAMED_MAX, ", ");
+        format!(
+            "this forgets the learned prefixes of {children}: packets to them follow the host's routes, in clear, \
+             while no other child routes them"
+        )
+    });
+    (impact, notices.chain(ppk_notice).chain(learned_notice).collect())
 }
