@@ -9,8 +9,8 @@ use node_config::active::host::Host;
 use node_config::networks::{cover, masked};
 use raft_state::{ChildName, LearnedRoutes};
 
-use super::ForgedSource;
 use super::ranges::{Ranges, host};
+use super::{ForgedSource, default_route};
 
 #[derive(Clone, Debug, Default)]
 pub struct RoutePlan {
@@ -91,6 +91,35 @@ impl RoutePlan {
             plan.peer_networks.extend(peers.filter(|peer| routed.contains(*peer)).map(host));
         }
         plan
+    }
+
+    /// Also routes the networks of `other` that are `routable`, so that packets to them do not leave in cleartext.
+    pub fn add_networks_of(&mut self, other: RoutePlan, routable: impl Fn(Network) -> bool) {
+        for (network, local) in other.networks.into_iter().filter(|(network, _)| routable(*network)) {
+            self.networks.entry(network).or_insert(local);
+        }
+        for (first, last) in other.default_sources.iter().filter(|(first, _)| routable(masked(*first, 0))) {
+            self.default_sources.insert(first, last);
+        }
+        // The bypass only keeps the host's own routes, so it suits every network of a family that works.
+        self.peer_networks
+            .extend(other.peer_networks.into_iter().filter(|it| routable(masked(it.address, 0))));
+        self.remote_hosts.extend(other.remote_hosts);
+        self.bypasses |= other.bypasses;
+    }
+
+    /// Returns the `learned` prefixes that `old` routes into the TUN, and `new` does not.
+    pub fn unrouted_prefixes([old, new]: [&Gateway; 2], learned: &LearnedRoutes) -> BTreeSet<Network> {
+        if learned.is_empty() {
+            return BTreeSet::new();
+        }
+        let [mut lost, kept] = [old, new].map(|gateway| {
+            let plan = RoutePlan::with_learned(gateway, learned, &Host::default());
+            Ranges::of(plan.networks.into_keys().chain(default_route::networks(&plan.default_sources)))
+        });
+        lost.remove_all(&kept);
+        let prefixes = learned.iter().flat_map(|(_, prefixes)| prefixes.keys().copied());
+        prefixes.filter(|it| lost.overlaps(it.first(), it.last())).collect()
     }
 
     /// Routes `network` into the TUN for a child with these local selectors.

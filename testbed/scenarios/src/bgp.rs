@@ -94,11 +94,13 @@ fn routes(env: &TestEnv) -> Result {
     ensure!(cloud.wait_converged()? == owners, "rebalancing has moved a tunnel");
     let node = cloud.cluster.any()?;
     write_files(cloud.cluster.dir(), &[("clients.psk", PSK)])?;
-    for (child, forgets) in [("children.net", false), ("children.all", true)] {
-        let file = cloud.cluster.path("renamed.toml");
-        std::fs::write(&file, cloud::gateway().replace("children.net", child))?;
+    let renamed = cloud::gateway().replace("children.net", "children.all");
+    let summarised = renamed.replace("learn.table", "routes = ['10.16.0.0/12', '10.32.0.0/11']\nlearn.table");
+    for (toml, warns) in [(cloud::gateway(), false), (renamed, true), (summarised, false)] {
+        let file = cloud.cluster.path("changed.toml");
+        std::fs::write(&file, &toml)?;
         let diff = node.cli_ok(&["config", "diff", &file.to_string_lossy()])?;
-        ensure!(diff.contains("forgets the learned prefixes") == forgets, "with {child}: {diff}");
+        ensure!(diff.contains("host's routes, in clear") == warns, "{diff}");
     }
     for name in TUNNELS {
         expect_exit(node, &["routes", "forget", name], 6, "in clear")?;

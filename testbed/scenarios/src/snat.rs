@@ -235,14 +235,14 @@ fn pool_added(env: &TestEnv) -> Result {
         env.note(format_args!("{printed}"));
         expect_text(
             &printed,
-            &["ends the connections in 1 tunnel", &format!("ends the connections of {ALICE}")],
+            &["ends the connections in 1 tunnel", &format!("ends the affected connections of {ALICE}")],
         )?;
     }
     wait_eq(TIMEOUT, "entries of the old block", 0, || {
         Ok(entries(&fixture, fixture.owner()?)?.lines().count())
     })?;
     let printed = change("diff", &with_pool(&service).replace("0.0.0.0/0", "0.0.0.0/0\", \"10.7.0.0/16"))?;
-    ensure!(!printed.contains("ends the connections"), "{printed}");
+    ensure!(!printed.contains("ends the "), "{printed}");
     Stream::open(&fixture, &remote, REMOTE)?.check().context("with the new block")
 }
 

@@ -95,6 +95,12 @@ pub fn conflicts(gateway: &Gateway, host: &Host, members: &[Advertised]) -> Vec<
     found
 }
 
+/// Returns false if a route to `network` would be a fatal conflict.
+pub fn is_routable(network: Network, host: &Host, members: &[Advertised]) -> bool {
+    let routed = Routed { network, key: String::new(), local_ts: Arc::default(), is_scoped: true };
+    conflict(&routed, host, members).is_none_or(|(fatal, _)| !fatal)
+}
+
 fn snat_conflicts(gateway: &Gateway, host: &Host) -> Vec<String> {
     let has = |side: &[(IpAddr, u8)], ip| side.iter().any(|(own, _)| *own == IpAddr::V4(ip));
     let mut found = Vec::new();

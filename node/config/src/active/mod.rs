@@ -65,6 +65,8 @@ pub struct Selection {
     pub revision: u64,
     /// The newest revision that this node can enforce.
     gateway: Arc<Gateway>,
+    /// The newest later revision that this node understands. It has a fatal conflict.
+    skipped: Option<Arc<Gateway>>,
     /// The parts of the newest revision that this node does not enforce.
     reasons: Vec<String>,
     /// The parts of `gateway` that conflict with the host or the members as they are now.
@@ -72,6 +74,11 @@ pub struct Selection {
 }
 
 impl Selection {
+    /// Returns the numbers of the selected and of the skipped revision, which determine the routes.
+    pub fn routed_revisions(&self) -> (u64, Option<u64>) {
+        (self.gateway.revision, self.skipped.as_ref().map(|it| it.revision))
+    }
+
     fn problem(&self) -> Option<String> {
         let mut reasons = self.reasons.iter().chain(&self.conflicts);
         let (revision, first) = (self.revision, reasons.next()?);
@@ -158,6 +165,11 @@ impl CurrentGateway {
         self.0.selection.borrow().gateway.clone()
     }
 
+    /// Returns the newest configuration that this node has skipped for a fatal conflict, unless it has a later one.
+    pub fn skipped(&self) -> Option<Arc<Gateway>> {
+        self.0.selection.borrow().skipped.clone()
+    }
+
     /// Returns the active configuration, whose revision is 0 if there is none yet.
     pub fn load(&self) -> Guard<Arc<Gateway>> {
         self.0.active.load()
@@ -188,11 +200,13 @@ impl CurrentGateway {
         }
         *selected_for = environment;
         let (host, members) = &*selected_for;
-        let (selected, mut reasons) = (gateway.revision, None);
+        let (selected, mut reasons, mut skipped) = (gateway.revision, None, None);
         for configuration in state.history().rev().take_while(|it| it.revision > selected) {
-            let (enforceable, found) = self.examine(configuration, host, members);
+            let (compiled, is_fatal, found) = self.examine(configuration, host, members);
             reasons.get_or_insert(found);
-            if let Some(enforceable) = enforceable {
+            if is_fatal {
+                skipped = skipped.or(compiled.map(Arc::new));
+            } else if let Some(enforceable) = compiled {
                 // Load the CRLs before any peer is authenticated under this revision.
                 self.0.crl_cache.restore_points(&enforceable);
                 self.0.crl_cache.fill(&enforceable);
@@ -204,7 +218,8 @@ impl CurrentGateway {
             }
         }
         let conflicts = conflicts::conflicts(&gateway, host, members).into_iter().map(|it| it.text).collect();
-        let selection = Selection { revision, gateway, reasons: reasons.unwrap_or(known), conflicts };
+        let selection =
+            Selection { revision, gateway, skipped, reasons: reasons.unwrap_or(known), conflicts };
         if let Some(problem) = selection.problem().filter(|problem| self.problem().as_ref() != Some(problem))
         {
             tracing::error!(problem, "the gateway configuration is not fully enforced");
@@ -212,28 +227,25 @@ impl CurrentGateway {
         self.0.selection.send_replace(selection);
     }
 
-    /// Returns a revision's policy, if this node can enforce it, and descriptions of what it cannot enforce.
+    /// Returns a revision's policy if it compiles, whether this node must skip it, and what it cannot enforce.
     fn examine(
         &self,
         configuration: &Configuration,
         host: &Host,
         members: &[Advertised],
-    ) -> (Option<Gateway>, Vec<String>) {
+    ) -> (Option<Gateway>, bool, Vec<String>) {
         let (source, revision) = (source_of(configuration), configuration.revision);
         let (gateway, exceeded) = match self.0.offered.take(&source) {
             Some(gateway) => (Gateway { revision, ..gateway }, Vec::new()),
             None => match config::compile_committed(&source, revision) {
                 Ok(compiled) => compiled,
-                Err(errors) => return (None, errors.into_iter().map(|error| error.text).collect()),
+                Err(errors) => return (None, true, errors.into_iter().map(|error| error.text).collect()),
             },
         };
         let fatal = conflicts::conflicts(&gateway, host, members).into_iter().filter(|it| it.fatal);
         let fatal: Vec<String> = fatal.map(|conflict| conflict.text).collect();
-        if !fatal.is_empty() {
-            return (None, fatal);
-        }
-        let addresses = self.0.addresses.clone();
-        (Some(Gateway { addresses, ..gateway }), exceeded)
+        let gateway = Some(Gateway { addresses: self.0.addresses.clone(), ..gateway });
+        if fatal.is_empty() { (gateway, false, exceeded) } else { (gateway, true, fatal) }
     }
 
     /// Returns the selected configuration, if it is not active yet.

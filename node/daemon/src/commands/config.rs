@@ -29,6 +29,7 @@ use node_control::config::{ConfigSource, ConfigStore, Enforced, blocking, revisi
 use node_control::radius_restrictions::Support;
 use node_control::{ControlResult, Handle, call};
 use node_observe::Event;
+use node_steering::RoutePlan;
 use raft::state::{Configuration, Configure, Effect, NodeId, Refusal, State};
 use raft::{Cluster, ProposeError};
 
@@ -42,7 +43,6 @@ use crate::cluster::stats;
 use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::commands::name_of;
 use crate::daemon::Daemon;
-use crate::tasks::dynamic_routes::learns;
 
 /// Time allowed for live nodes to enforce a committed revision.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -353,7 +353,7 @@ fn new_conflicts(
 }
 
 /// Returns the counts, and notices that name the peers whose connections end or that may lack a required PPK, and
-/// the children whose learned prefixes are forgotten.
+/// the learned prefixes that lose their routes.
 fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (ConfigImpact, Vec<String>) {
     let mut interrupted: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     let (mut unknown_ppk, mut remapped) = (BTreeSet::new(), BTreeSet::new());
@@ -391,9 +391,7 @@ fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (Con
     }
     let notices = interrupted.into_iter().map(|(pool, peers)| {
         let peers = abridged(&Vec::from_iter(peers), PEERS_NAMED_MAX, ", ");
-        format!(
-            "the ports or addresses of snat change for pool {pool}, which ends the connections of {peers}"
-        )
+        format!("snat changes for pool {pool}, which ends the affected connections of {peers}")
     });
     let notices = notices.chain((!remapped.is_empty()).then(|| {
         let children = abridged(&Vec::from_iter(remapped), PEERS_NAMED_MAX, ", ");
@@ -403,14 +401,11 @@ fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (Con
         let peers = abridged(&Vec::from_iter(unknown_ppk), PEERS_NAMED_MAX, ", ");
         format!("the tunnels of {peers} stay up but may lack the required PPK; pontoon terminate ends them")
     });
-    let learners = state.learned().iter().map(|(name, _)| name);
-    let forgotten = Vec::from_iter(learners.filter(|name| !learns(new, name)).map(ToString::to_string));
-    let learned_notice = (!forgotten.is_empty()).then(|| {
-        let children = abridged(&forgotten, PEERS_NAMED_MAX, ", ");
-        format!(
-            "this forgets the learned prefixes of {children}: packets to them follow the host's routes, in clear, \
-             while no other child routes them"
-        )
+    let unrouted = RoutePlan::unrouted_prefixes([old, new], state.learned());
+    let learned_notice = (!unrouted.is_empty()).then(|| {
+        let prefixes = Vec::from_iter(unrouted.iter().map(ToString::to_string));
+        let prefixes = abridged(&prefixes, PEERS_NAMED_MAX, ", ");
+        format!("packets to these learned prefixes then follow the host's routes, in clear: {prefixes}")
     });
     (impact, notices.chain(ppk_notice).chain(learned_notice).collect())
 }

@@ -18,6 +18,7 @@ use ipsec::policy::{Child, Gateway, Link, Network, Selector};
 use ipsec::rate::{Bucket, Rate};
 use ipsec::record::Guard;
 use ipsec::types::{Millis, Segment};
+use node_config::active::conflicts;
 use node_io::LinkWatch;
 use node_io::clock::{Clock, SystemClock};
 use node_io::netlink::Address;
@@ -106,13 +107,14 @@ async fn route_learned(
 ) -> Result<(), SteeringError> {
     let host = if state.learned().is_empty() { Arc::default() } else { context.gateway.inspect_host().await };
     sources::follow_cluster_version(routes, state);
-    routes.apply(RoutePlan::with_learned(gateway, state.learned(), &host), member_addresses(state)).await
-}
-
-/// Returns true if the child has `learn` in `gateway`. The prefixes of any other are forgotten.
-pub fn learns(gateway: &Gateway, name: &ChildName) -> bool {
-    let mut children = gateway.connection(&name.connection).into_iter().flat_map(|it| &it.children);
-    children.any(|it| it.name == name.child && it.link.as_ref().is_some_and(|link| link.learn.is_some()))
+    let mut plan = RoutePlan::with_learned(gateway, state.learned(), &host);
+    // The other nodes carry the tunnels of a revision that this one has skipped.
+    if let Some(skipped) = context.gateway.skipped() {
+        let (host, members) = (context.gateway.inspect_host().await, conflicts::members(state));
+        let routable = |network| conflicts::is_routable(network, &host, &members);
+        plan.add_networks_of(RoutePlan::with_learned(&skipped, state.learned(), &host), routable);
+    }
+    routes.apply(plan, member_addresses(state)).await
 }
 
 /// Returns the learned prefixes of each child.
@@ -300,8 +302,9 @@ impl Task<'_> {
             let gateway = self.context.gateway.load().clone();
             let current = self.cluster.state();
             // A newer revision without `learn` makes the owner forget prefixes that it may route by other settings.
-            let has_none = |name| learns(&gateway, name) && current.learned().get(name).is_none();
-            if self.context.gateway.is_up_to_date(&current) || !self.links.keys().any(has_none) {
+            let mut learners = self.links.iter().filter(|(_, (link, _))| link.learn.is_some());
+            let all_have_prefixes = learners.all(|(name, _)| current.learned().get(name).is_some());
+            if all_have_prefixes || self.context.gateway.is_up_to_date(&current) {
                 route_learned(&mut routes, &gateway, &current, self.context).await?;
                 self.routed = Some(prefixes(&current));
             }

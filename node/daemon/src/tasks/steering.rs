@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use ipsec::types::Segment;
-use node_config::active::CurrentGateway;
+use node_config::active::{CurrentGateway, Selection};
 use node_datapath::DatapathHandle;
 use node_io::clock::{Clock, SystemClock};
 use node_observe::{HealthCode, Observe};
@@ -119,16 +119,24 @@ pub fn may_answer(member: &MemberWatch, settings: &ClusterSettings) -> bool {
 /// Routes each committed configuration and puts it in force. The previous process's blackhole routes stay until the
 /// first.
 async fn route(routes: &Mutex<RouteManager>, context: &SteeringContext) -> ! {
+    let (mut agreed, mut done) = (context.gateway.watch_agreed(), (0, None));
     loop {
-        context.gateway.wait_for_pending().await;
-        let Some(next) = context.gateway.pending() else { continue };
+        let is_new = |it: &Selection| it.routed_revisions().0 > 0 && it.routed_revisions() != done;
+        let Ok(wanted) = agreed.wait_for(is_new).await.map(|it| it.routed_revisions()) else {
+            // The sender lives as long as the context.
+            continue;
+        };
+        let next = context.gateway.selected();
         // Held until `next` is in force: `dynamic_routes` would otherwise restore the routes of the previous revision.
         let mut routes = routes.lock().await;
         let routed = dynamic_routes::route(&mut routes, &next, context).await;
         match routed {
             Ok(()) => {
-                context.snat.configure(&next.snat).await;
-                context.gateway.enforce(next);
+                if next.revision != context.gateway.load().revision {
+                    context.snat.configure(&next.snat).await;
+                    context.gateway.enforce(next);
+                }
+                done = wanted;
             }
             Err(error) => {
                 drop(routes);

@@ -85,12 +85,17 @@ fn last_enforceable(env: &TestEnv) -> Result {
     };
     fixture.cluster.stop(third)?;
     fixture.cluster.machine(third).address(LINK_DEVICE, IN_SITE)?;
-    fixture.cluster.any()?.apply(&with_site(SITE))?;
+    fixture.cluster.any()?.apply(&with_site(&format!("{SITE}\", \"172.16.6.0/24")))?;
     // At the first start the node receives the revision from the others; at the second it is in its own log.
     for _ in 0..2 {
         fixture.cluster.restart(third)?;
         reports(&fixture, "config-not-enforced", "serving revision 1")?;
         fixture.cluster.wait_ready()?;
+        // Only the network that conflicts is not routed into the TUN.
+        for (ip, device) in [("172.16.6.9", "pontoon0"), ("172.16.5.9", LINK_DEVICE)] {
+            let route = || fixture.cluster.machine(third).ip(&format!("route get {ip}"));
+            eventually(TIMEOUT, || expect_text(&route()?, &[device]))?;
+        }
         fixture.cluster.wait_balanced()?;
         fixture.reconnect_until(|owner| Ok(owner == third))?;
         fixture.ping()?;
