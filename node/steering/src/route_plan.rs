@@ -9,8 +9,8 @@ use node_config::active::host::Host;
 use node_config::networks::{cover, masked};
 use raft_state::{ChildName, LearnedRoutes};
 
+use super::ForgedSource;
 use super::ranges::{Ranges, host};
-use super::{ForgedSource, default_route};
 
 #[derive(Clone, Debug, Default)]
 pub struct RoutePlan {
@@ -101,25 +101,29 @@ impl RoutePlan {
         for (first, last) in other.default_sources.iter().filter(|(first, _)| routable(masked(*first, 0))) {
             self.default_sources.insert(first, last);
         }
-        // The bypass only keeps the host's own routes, so it suits every network of a family that works.
-        self.peer_networks
-            .extend(other.peer_networks.into_iter().filter(|it| routable(masked(it.address, 0))));
+        // These two add no route to their networks, so only the family matters.
+        let has_family = |network: &Network| routable(masked(network.address, 0));
+        self.peer_networks.extend(other.peer_networks.into_iter().filter(has_family));
+        self.peer_sources.extend(other.peer_sources.into_iter().filter(has_family));
         self.remote_hosts.extend(other.remote_hosts);
         self.bypasses |= other.bypasses;
     }
 
-    /// Returns the `learned` prefixes that `old` routes into the TUN, and `new` does not.
+    /// Returns the `learned` prefixes whose routes into the TUN `new` removes. A default route replaces no other, because
+    /// it applies only to its sources.
     pub fn unrouted_prefixes([old, new]: [&Gateway; 2], learned: &LearnedRoutes) -> BTreeSet<Network> {
         if learned.is_empty() {
             return BTreeSet::new();
         }
-        let [mut lost, kept] = [old, new].map(|gateway| {
+        let [(mut networks, mut sources), kept] = [old, new].map(|gateway| {
             let plan = RoutePlan::with_learned(gateway, learned, &Host::default());
-            Ranges::of(plan.networks.into_keys().chain(default_route::networks(&plan.default_sources)))
+            (Ranges::of(plan.networks.into_keys()), plan.default_sources)
         });
-        lost.remove_all(&kept);
-        let prefixes = learned.iter().flat_map(|(_, prefixes)| prefixes.keys().copied());
-        prefixes.filter(|it| lost.overlaps(it.first(), it.last())).collect()
+        networks.remove_all(&kept.0);
+        sources.remove_all(&kept.1);
+        let is_lost =
+            |it: &Network| if it.prefix > 0 { &networks } else { &sources }.overlaps(it.first(), it.last());
+        learned.iter().flat_map(|(_, prefixes)| prefixes.keys().copied()).filter(is_lost).collect()
     }
 
     /// Routes `network` into the TUN for a child with these local selectors.

@@ -96,11 +96,17 @@ fn routes(env: &TestEnv) -> Result {
     write_files(cloud.cluster.dir(), &[("clients.psk", PSK)])?;
     let renamed = cloud::gateway().replace("children.net", "children.all");
     let summarised = renamed.replace("learn.table", "routes = ['10.16.0.0/12', '10.32.0.0/11']\nlearn.table");
-    for (toml, warns) in [(cloud::gateway(), false), (renamed, true), (summarised, false)] {
+    let with_default = format!(
+        "{renamed}[connections.tunnel1.children.other]\nlocal_ts = '10.50.0.0/24'\nremote_ts = '0.0.0.0/0'\n\
+         routes = '0.0.0.0/0'\n"
+    );
+    for (toml, warns) in
+        [(cloud::gateway(), false), (renamed, true), (summarised, false), (with_default, true)]
+    {
         let file = cloud.cluster.path("changed.toml");
         std::fs::write(&file, &toml)?;
         let diff = node.cli_ok(&["config", "diff", &file.to_string_lossy()])?;
-        ensure!(diff.contains("host's routes, in clear") == warns, "{diff}");
+        ensure!(diff.contains("lose their routes") == warns, "{diff}");
     }
     for name in TUNNELS {
         expect_exit(node, &["routes", "forget", name], 6, "in clear")?;

@@ -74,11 +74,6 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Returns the numbers of the selected and of the skipped revision, which determine the routes.
-    pub fn routed_revisions(&self) -> (u64, Option<u64>) {
-        (self.gateway.revision, self.skipped.as_ref().map(|it| it.revision))
-    }
-
     fn problem(&self) -> Option<String> {
         let mut reasons = self.reasons.iter().chain(&self.conflicts);
         let (revision, first) = (self.revision, reasons.next()?);

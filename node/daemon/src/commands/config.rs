@@ -405,7 +405,7 @@ fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (Con
     let learned_notice = (!unrouted.is_empty()).then(|| {
         let prefixes = Vec::from_iter(unrouted.iter().map(ToString::to_string));
         let prefixes = abridged(&prefixes, PEERS_NAMED_MAX, ", ");
-        format!("packets to these learned prefixes then follow the host's routes, in clear: {prefixes}")
+        format!("these learned prefixes lose their routes, so packets to them can leave in clear: {prefixes}")
     });
     (impact, notices.chain(ppk_notice).chain(learned_notice).collect())
 }

@@ -54,6 +54,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn run(routes: &Mutex<RouteManager>, context: &SteeringContext) -> ! {
     let (cluster, mut enforced) = (context.member.wait().await, context.gateway.enforced());
+    let mut agreed = context.gateway.watch_agreed();
     let tun = routes.lock().await.tun().to_owned();
     let mut task = Task {
         routes,
@@ -72,8 +73,11 @@ pub async fn run(routes: &Mutex<RouteManager>, context: &SteeringContext) -> ! {
     loop {
         task.reconfigure();
         if !task.is_needed() {
-            // The sender lives as long as the context.
-            let _ = enforced.changed().await;
+            // The senders live as long as the context.
+            tokio::select! {
+                _ = enforced.changed() => {}
+                _ = agreed.changed() => {}
+            }
             continue;
         }
         match LinkWatch::open() {
@@ -162,8 +166,12 @@ impl Task<'_> {
     }
 
     fn is_needed(&self) -> bool {
-        let has_learned = self.gateway.revision > 0 && !self.cluster.state().learned().is_empty();
-        has_learned || !self.links.is_empty() || self.gateway.publish_table.is_some()
+        // The other nodes may learn prefixes for a revision that this one has skipped.
+        let may_learn = !self.cluster.state().learned().is_empty()
+            || self.context.gateway.skipped().is_some_and(|it| it.links().next().is_some());
+        self.gateway.revision > 0 && may_learn
+            || !self.links.is_empty()
+            || self.gateway.publish_table.is_some()
     }
 
     /// Runs a pass after each change. Returns once the task is no longer needed and has removed its kernel state.

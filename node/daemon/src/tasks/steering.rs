@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use ipsec::types::Segment;
-use node_config::active::{CurrentGateway, Selection};
+use node_config::active::CurrentGateway;
 use node_datapath::DatapathHandle;
 use node_io::clock::{Clock, SystemClock};
 use node_observe::{HealthCode, Observe};
@@ -119,29 +119,31 @@ pub fn may_answer(member: &MemberWatch, settings: &ClusterSettings) -> bool {
 /// Routes each committed configuration and puts it in force. The previous process's blackhole routes stay until the
 /// first.
 async fn route(routes: &Mutex<RouteManager>, context: &SteeringContext) -> ! {
-    let (mut agreed, mut done) = (context.gateway.watch_agreed(), (0, None));
+    let mut agreed = context.gateway.watch_agreed();
+    agreed.mark_changed();
     loop {
-        let is_new = |it: &Selection| it.routed_revisions().0 > 0 && it.routed_revisions() != done;
-        let Ok(wanted) = agreed.wait_for(is_new).await.map(|it| it.routed_revisions()) else {
-            // The sender lives as long as the context.
-            continue;
-        };
+        // The sender lives as long as the context. It also reports changes of the host, on which the routes of a skipped
+        // revision depend.
+        let _ = agreed.changed().await;
         let next = context.gateway.selected();
+        let is_pending = next.revision != context.gateway.load().revision;
+        if next.revision == 0 || !is_pending && context.gateway.skipped().is_none() {
+            continue;
+        }
         // Held until `next` is in force: `dynamic_routes` would otherwise restore the routes of the previous revision.
         let mut routes = routes.lock().await;
         let routed = dynamic_routes::route(&mut routes, &next, context).await;
         match routed {
-            Ok(()) => {
-                if next.revision != context.gateway.load().revision {
-                    context.snat.configure(&next.snat).await;
-                    context.gateway.enforce(next);
-                }
-                done = wanted;
+            Ok(()) if is_pending => {
+                context.snat.configure(&next.snat).await;
+                context.gateway.enforce(next);
             }
+            Ok(()) => {}
             Err(error) => {
                 drop(routes);
                 context.observe.raise(HealthCode::Steering, error.to_string());
                 tokio::time::sleep(RETRY_DELAY).await;
+                agreed.mark_changed();
             }
         }
     }

@@ -85,13 +85,14 @@ fn last_enforceable(env: &TestEnv) -> Result {
     };
     fixture.cluster.stop(third)?;
     fixture.cluster.machine(third).address(LINK_DEVICE, IN_SITE)?;
-    fixture.cluster.any()?.apply(&with_site(&format!("{SITE}\", \"172.16.6.0/24")))?;
+    fixture.cluster.machine(third).address(LINK_DEVICE, "172.16.7.1/24")?;
+    fixture.cluster.any()?.apply(&with_site(&format!("{SITE}\", \"172.16.6.0/24\", \"172.16.7.0/24")))?;
     // At the first start the node receives the revision from the others; at the second it is in its own log.
     for _ in 0..2 {
         fixture.cluster.restart(third)?;
         reports(&fixture, "config-not-enforced", "serving revision 1")?;
         fixture.cluster.wait_ready()?;
-        // Only the network that conflicts is not routed into the TUN.
+        // Only the networks that conflict are not routed into the TUN.
         for (ip, device) in [("172.16.6.9", "pontoon0"), ("172.16.5.9", LINK_DEVICE)] {
             let route = || fixture.cluster.machine(third).ip(&format!("route get {ip}"));
             eventually(TIMEOUT, || expect_text(&route()?, &[device]))?;
@@ -114,6 +115,9 @@ fn last_enforceable(env: &TestEnv) -> Result {
     };
     remove("10.99.200.1/16")?;
     reports(&fixture, "config-not-enforced", "serving revision 1")?;
+    remove("172.16.7.1/24")?;
+    let route = || fixture.cluster.machine(third).ip("route get 172.16.7.9");
+    eventually(TIMEOUT, || expect_text(&route()?, &["pontoon0"])).context("with one conflict left")?;
     remove(IN_SITE)?;
     eventually(TIMEOUT, || {
         let raised = fixture.cluster.node(third).health()?.remove("config-not-enforced");
