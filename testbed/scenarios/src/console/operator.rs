@@ -193,10 +193,10 @@ fn sign_in(browser: &mut Browser, node: &Pontoon, role: &str) -> Result<String> 
     open(browser, &format!("https://{API}/console/#users"))?;
     browser.wait_until("['live', 'locked'].includes(document.body.dataset.state)")?;
     if browser.evaluate("one('#sign-in').hidden")? == true {
-        // The old page can show the form too, until the reload replaces it.
+        // The old page can show the form too, and the new one has it visible until all style sheets are loaded.
         browser.evaluate("window.isOld = true")?;
         browser.click("#sign-out")?;
-        browser.wait_until("!window.isOld")?;
+        browser.wait_until("!window.isOld && document.body?.dataset.state == 'locked'")?;
         browser.wait_for_text("#sign-in", "token")?;
     }
     browser.type_into("#token", &token)?;
