@@ -60,13 +60,14 @@ impl Bypass {
 
     /// Adds all that `other` provides.
     pub(super) fn add_all(&mut self, other: &Bypass) {
-        self.members.extend(&other.members);
-        self.routed_members.extend(&other.routed_members);
-        self.peer_networks.extend(&other.peer_networks);
-        self.peer_sources.extend(&other.peer_sources);
-        self.default_sources.add_all(&other.default_sources);
-        if let Some(peers) = &mut self.peers {
-            peers.extend(other.peers.iter().flatten());
+        let Bypass { members, routed_members, peer_networks, peer_sources, default_sources, peers } = other;
+        self.members.extend(members);
+        self.routed_members.extend(routed_members);
+        self.peer_networks.extend(peer_networks);
+        self.peer_sources.extend(peer_sources);
+        self.default_sources.add_all(default_sources);
+        if let Some(own) = &mut self.peers {
+            own.extend(peers.iter().flatten());
         }
     }
 
@@ -164,7 +165,10 @@ impl Bypass {
         let Some(peers) = &self.peers else {
             return found.iter().filter(|route| route.table == TABLE_PEERS).copied().collect();
         };
-        peers.iter().flat_map(|&peer| into_tunnel(TABLE_PEERS, host(peer), tun)).collect()
+        // No rule leads to the routes of another family, which the host may have disabled.
+        let families = BTreeSet::from_iter(self.peer_sources.iter().map(|it| it.address.is_ipv6()));
+        let peers = peers.iter().filter(|peer| families.contains(&peer.is_ipv6()));
+        peers.flat_map(|&peer| into_tunnel(TABLE_PEERS, host(peer), tun)).collect()
     }
 }
 

@@ -9,10 +9,10 @@ use node_config::active::host::Host;
 use node_config::networks::{cover, masked};
 use raft_state::{ChildName, LearnedRoutes};
 
-use super::ForgedSource;
 use super::ranges::{Ranges, host};
+use super::{ForgedSource, default_route};
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct RoutePlan {
     /// The pools and the routed destinations of children, each with the local selectors of the children that carry it.
     networks: BTreeMap<Network, Vec<Selector>>,
@@ -95,35 +95,47 @@ impl RoutePlan {
 
     /// Also routes the networks of `other` that are `routable`, so that packets to them do not leave in cleartext.
     pub fn add_networks_of(&mut self, other: RoutePlan, routable: impl Fn(Network) -> bool) {
-        for (network, local) in other.networks.into_iter().filter(|(network, _)| routable(*network)) {
+        let RoutePlan {
+            networks,
+            bypasses,
+            peer_networks,
+            peer_sources,
+            default_sources,
+            remote_hosts,
+            // These concern the tunnels that this node can serve.
+            pools: _,
+            served: _,
+            forged_source: _,
+            link_addresses: _,
+        } = other;
+        for (network, local) in networks.into_iter().filter(|(network, _)| routable(*network)) {
             self.networks.entry(network).or_insert(local);
         }
-        for (first, last) in other.default_sources.iter().filter(|(first, _)| routable(masked(*first, 0))) {
+        for (first, last) in default_sources.iter().filter(|(first, _)| routable(masked(*first, 0))) {
             self.default_sources.insert(first, last);
         }
         // These two add no route to their networks, so only the family matters.
         let has_family = |network: &Network| routable(masked(network.address, 0));
-        self.peer_networks.extend(other.peer_networks.into_iter().filter(has_family));
-        self.peer_sources.extend(other.peer_sources.into_iter().filter(has_family));
-        self.remote_hosts.extend(other.remote_hosts);
-        self.bypasses |= other.bypasses;
+        self.peer_networks.extend(peer_networks.into_iter().filter(has_family));
+        self.peer_sources.extend(peer_sources.into_iter().filter(has_family));
+        self.remote_hosts.extend(remote_hosts);
+        self.bypasses |= bypasses;
     }
 
-    /// Returns the `learned` prefixes whose routes into the TUN `new` removes. A default route replaces no other, because
-    /// it applies only to its sources.
-    pub fn unrouted_prefixes([old, new]: [&Gateway; 2], learned: &LearnedRoutes) -> BTreeSet<Network> {
-        if learned.is_empty() {
-            return BTreeSet::new();
+    /// Returns the networks whose routes into the TUN `new` removes, if either revision learns routes: the file then
+    /// does not show them. A default route counts as removed if one of its sources is.
+    pub fn unrouted_networks([old, new]: [&Gateway; 2], learned: &LearnedRoutes) -> Vec<Network> {
+        if [old, new].iter().flat_map(|it| it.links()).all(|(_, _, link)| link.learn.is_none()) {
+            return Vec::new();
         }
-        let [(mut networks, mut sources), kept] = [old, new].map(|gateway| {
-            let plan = RoutePlan::with_learned(gateway, learned, &Host::default());
-            (Ranges::of(plan.networks.into_keys()), plan.default_sources)
-        });
-        networks.remove_all(&kept.0);
-        sources.remove_all(&kept.1);
-        let is_lost =
-            |it: &Network| if it.prefix > 0 { &networks } else { &sources }.overlaps(it.first(), it.last());
-        learned.iter().flat_map(|(_, prefixes)| prefixes.keys().copied()).filter(is_lost).collect()
+        let [before, after] = [old, new].map(|it| RoutePlan::with_learned(it, learned, &Host::default()));
+        let mut sources = before.default_sources;
+        sources.remove_all(&after.default_sources);
+        let mut lost = Ranges::of(before.networks.into_keys());
+        lost.remove_all(&Ranges::of(after.networks.into_keys()));
+        // The sessions of a link end with it.
+        lost.remove_all(&Ranges::of(old.links().map(|(_, _, link)| link.network)));
+        default_route::networks(&sources).chain(lost.networks()).collect()
     }
 
     /// Routes `network` into the TUN for a child with these local selectors.

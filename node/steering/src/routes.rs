@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::mem::replace;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -145,25 +146,41 @@ impl RouteManager {
         Ok(())
     }
 
-    /// Like `set`, for the networks of a configuration, with their sources and the bypass that it needs.
-    pub async fn apply(&mut self, plan: RoutePlan, members: Vec<IpAddr>) -> Result<(), SteeringError> {
-        let (networks, previous) = (plan.networks(), std::mem::replace(&mut self.plan, plan));
-        self.members = members;
-        self.set(&networks).await.inspect_err(|_| self.plan = previous)
+    /// Like `set`, for the networks of a plan, with their sources and the bypass that it needs, and like `set_peers`.
+    pub async fn apply(
+        &mut self,
+        plan: RoutePlan,
+        members: Vec<IpAddr>,
+        peers: BTreeSet<IpAddr>,
+    ) -> Result<(), SteeringError> {
+        let networks = plan.networks();
+        let previous =
+            (replace(&mut self.plan, plan), replace(&mut self.members, members), self.peers.replace(peers));
+        self.set(&networks).await.inspect_err(|_| (self.plan, self.members, self.peers) = previous)
     }
 
-    /// Has the next `apply` route these addresses of peers too, before it removes the networks that contain them.
-    pub fn add_peers(&mut self, peers: BTreeSet<IpAddr>) {
-        self.peers.get_or_insert_default().extend(peers);
+    /// Before the first `set`, blocks the networks of `plan` beside those of an earlier process. The reconciler retries
+    /// and reports what fails.
+    pub async fn block(&mut self, plan: &RoutePlan) -> Result<(), NetlinkError> {
+        self.inherit().await?;
+        self.networks =
+            Vec::from_iter(BTreeSet::from_iter([plan.networks(), self.networks.clone()].concat()));
+        self.plan.default_sources.add_all(&plan.default_sources);
+        self.repair().await.map(drop)
     }
 
     /// Replaces the members and the routed outer addresses of peers. The reconciler retries and reports what fails.
-    pub async fn set_peers(&mut self, members: Vec<IpAddr>, peers: Option<BTreeSet<IpAddr>>) {
-        let is_same = (&self.members, &self.peers) == (&members, &peers);
+    pub async fn set_peers(&mut self, members: Vec<IpAddr>, peers: BTreeSet<IpAddr>) {
+        let is_same = self.members == members && self.peers.as_ref() == Some(&peers);
         if !is_same && self.source == Source::Configured {
-            (self.members, self.peers) = (members, peers);
+            (self.members, self.peers) = (members, Some(peers));
             let _ = self.repair().await;
         }
+    }
+
+    /// Returns the plan of the last successful `apply`.
+    pub fn plan(&self) -> &RoutePlan {
+        &self.plan
     }
 
     /// From the next reconciliation on, drops the packets that a revision from before cluster version 5 only counts.
@@ -218,13 +235,7 @@ impl RouteManager {
 
     /// Restores missing routes and the guard. Before the first `set`, maintains what an earlier process left behind.
     pub(super) async fn repair(&mut self) -> Result<Outcome, NetlinkError> {
-        if self.source == Source::Unknown {
-            self.members = Bypass::inherited_members(&self.netlink).await?;
-            self.members.extend(self.saved.iter().flat_map(|saved| &saved.members));
-            self.plan.default_sources =
-                self.saved.as_ref().map(|saved| saved.policy.default_sources.clone()).unwrap_or_default();
-            (self.networks, self.source) = (self.inherited().await?, Source::Inherited);
-        }
+        self.inherit().await?;
         if self.source == Source::Inherited
             && self.networks.is_empty()
             && self.plan.default_sources.is_empty()
@@ -233,6 +244,18 @@ impl RouteManager {
             return Ok(Outcome { guard: Guard::remove().err(), ..Outcome::default() });
         }
         self.install(&self.networks.clone(), self.source == Source::Configured).await
+    }
+
+    /// Adopts what an earlier process left behind, once.
+    async fn inherit(&mut self) -> Result<(), NetlinkError> {
+        if self.source == Source::Unknown {
+            self.members = Bypass::inherited_members(&self.netlink).await?;
+            self.members.extend(self.saved.iter().flat_map(|saved| &saved.members));
+            self.plan.default_sources =
+                self.saved.as_ref().map(|saved| saved.policy.default_sources.clone()).unwrap_or_default();
+            (self.networks, self.source) = (self.inherited().await?, Source::Inherited);
+        }
+        Ok(())
     }
 
     /// Returns the union of the blackholes and the guard's ranges: either may have been removed while no process ran.
@@ -300,7 +323,7 @@ impl RouteManager {
                 .source_guard
                 .enforce(&self.config, drops.then(|| Sources::new(&policy, quotes, published)));
             let routes = TunnelRoutes(tunnelled.iter().collect());
-            self.tunnel_routes.send_if_modified(|known| std::mem::replace(known, routes.clone()) != routes);
+            self.tunnel_routes.send_if_modified(|known| replace(known, routes.clone()) != routes);
         }
         let is_saved = self.saved.as_ref().is_some_and(|saved| {
             (&saved.tun, &saved.networks[..], &saved.members, &saved.policy)

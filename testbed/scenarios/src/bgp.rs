@@ -1,7 +1,9 @@
 //! BGP through two tunnels to strongSwan and BIRD, with 1,000 prefixes, and OSPF through one (docs/clients/bgp.md).
 
 use testbed_net::fixtures::cloud::{self, Cloud, EXTRA, HOST, PREFIXES, SERVER_TABLE, TUNNELS, table};
+use testbed_net::world::cluster::LINK_DEVICE;
 
+use crate::config::enforceable::run_on_file;
 use crate::firewall::{self, DROP_INVALID};
 use crate::prelude::*;
 use crate::routing::ping;
@@ -117,7 +119,8 @@ fn routes(env: &TestEnv) -> Result {
     node.cli_ok(&["terminate", "--connection", TUNNELS[0]])?;
     wait_eq(TIMEOUT, "routes without an SA", [0, PREFIXES], || cloud.counts(0))?;
     env.note(node.cli_ok(&["routes"])?);
-    node.apply(&Gateway::default().toml())?;
+    lagging_node_keeps_routes(&mut cloud, third, owners[1])?;
+    cloud.cluster.any()?.apply(&Gateway::default().toml())?;
     wait_published(&cloud, 0)?;
     for edge in cloud.cluster.edges() {
         let routes = || cloud.cluster.machine(edge).ip("route show table all");
@@ -125,6 +128,39 @@ fn routes(env: &TestEnv) -> Result {
         wait_eq(TIMEOUT, "routes of a removed link", false, || routes().map(remains))?;
     }
     Ok(())
+}
+
+/// Replaces `learn` by `routes` while the node `late` is paused, and back by a revision that it has to skip.
+fn lagging_node_keeps_routes(cloud: &mut Cloud, late: Edge, other: Edge) -> Result {
+    let with_routes = |line| if str::starts_with(line, "learn.") { "routes = '10.16.0.0/12'" } else { line };
+    let learning = cloud::gateway();
+    let summarised = Vec::from_iter(learning.lines().map(with_routes)).join("\n");
+    let cluster = &mut cloud.cluster;
+    let mut monitor = cluster.machine(late).command("ip");
+    let monitor = exec::Daemon::start(monitor.args(["-4", "monitor", "route"]), &cluster.path("routes.log"))?;
+    cluster.pause(late)?;
+    cluster.wait_served()?;
+    cluster.node(other).apply(&summarised)?;
+    wait_eq(TIMEOUT, "prefixes of a child without learn", [[0, 0]; 2], || {
+        Ok([cloud.counts(0)?, cloud.counts(1)?])
+    })?;
+    let cluster = &mut cloud.cluster;
+    cluster.resume(late)?;
+    let first_removal =
+        eventually(TIMEOUT, || monitor.log().find("Deleted blackhole 10.").context("no removal"))?;
+    expect_text(&monitor.log()[..first_removal], &["blackhole 10.16.0.0/12"])
+        .context("before the first removal")?;
+
+    let diff = run_on_file(cluster.node(other), &["config", "diff"], &learning)?;
+    expect_text(&diff.stdout, &["unless they are learned: 10.16.0.0/12"])?;
+    cluster.stop(late)?;
+    cluster.machine(late).address(LINK_DEVICE, "172.16.5.1/24")?;
+    cluster.node(other).apply(&format!("{learning}[pools.conflicting]\naddresses = '172.16.5.0/24'\n"))?;
+    cluster.restart(late)?;
+    eventually(TIMEOUT, || cluster.node(late).wait_health("config-not-enforced", Some("serving"), TIMEOUT))?;
+    cloud.birdc("router", "enable extra")?;
+    let route = || cloud.cluster.machine(late).ip(&format!("route show {EXTRA}"));
+    eventually(TIMEOUT, || expect_text(&route()?, &["pontoon0"])).context("learned under a skipped revision")
 }
 
 fn wide_routes(env: &TestEnv) -> Result {

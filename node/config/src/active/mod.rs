@@ -64,9 +64,9 @@ pub struct Selection {
     /// The newest committed revision.
     pub revision: u64,
     /// The newest revision that this node can enforce.
-    gateway: Arc<Gateway>,
+    pub gateway: Arc<Gateway>,
     /// The newest later revision that this node understands. It has a fatal conflict.
-    skipped: Option<Arc<Gateway>>,
+    pub skipped: Option<Arc<Gateway>>,
     /// The parts of the newest revision that this node does not enforce.
     reasons: Vec<String>,
     /// The parts of `gateway` that conflict with the host or the members as they are now.
@@ -74,6 +74,11 @@ pub struct Selection {
 }
 
 impl Selection {
+    /// Returns whether this selection was made with the newest revision of `state`, or a later one.
+    pub fn has_examined(&self, state: &State) -> bool {
+        state.configuration().is_none_or(|newest| newest.revision <= self.revision)
+    }
+
     fn problem(&self) -> Option<String> {
         let mut reasons = self.reasons.iter().chain(&self.conflicts);
         let (revision, first) = (self.revision, reasons.next()?);
@@ -158,11 +163,6 @@ impl CurrentGateway {
     /// Returns the newest configuration that this node can enforce, which may not be active yet.
     pub fn selected(&self) -> Arc<Gateway> {
         self.0.selection.borrow().gateway.clone()
-    }
-
-    /// Returns the newest configuration that this node has skipped for a fatal conflict, unless it has a later one.
-    pub fn skipped(&self) -> Option<Arc<Gateway>> {
-        self.0.selection.borrow().skipped.clone()
     }
 
     /// Returns the active configuration, whose revision is 0 if there is none yet.
@@ -286,8 +286,7 @@ impl CurrentGateway {
 
     /// Returns whether the newest revision of `state` that this node can enforce is active.
     pub fn is_up_to_date(&self, state: &State) -> bool {
-        let wanted = state.configuration().map_or(0, |configuration| configuration.revision);
-        self.0.selection.borrow().revision >= wanted && self.pending().is_none()
+        self.0.selection.borrow().has_examined(state) && self.pending().is_none()
     }
 
     /// Like `is_up_to_date`, but allows for the activation of a revision that replaces another. Otherwise all nodes

@@ -401,11 +401,11 @@ fn impact(state: &State, old: &Arc<Gateway>, new: &Gateway, utc: Millis) -> (Con
         let peers = abridged(&Vec::from_iter(unknown_ppk), PEERS_NAMED_MAX, ", ");
         format!("the tunnels of {peers} stay up but may lack the required PPK; pontoon terminate ends them")
     });
-    let unrouted = RoutePlan::unrouted_prefixes([old, new], state.learned());
-    let learned_notice = (!unrouted.is_empty()).then(|| {
+    let unrouted = RoutePlan::unrouted_networks([old, new], state.learned());
+    let route_notice = (!unrouted.is_empty()).then(|| {
         let prefixes = Vec::from_iter(unrouted.iter().map(ToString::to_string));
         let prefixes = abridged(&prefixes, PEERS_NAMED_MAX, ", ");
-        format!("these learned prefixes lose their routes, so packets to them can leave in clear: {prefixes}")
+        format!("these networks lose their routes, so packets to them can leave in clear unless they are learned: {prefixes}")
     });
-    (impact, notices.chain(ppk_notice).chain(learned_notice).collect())
+    (impact, notices.chain(ppk_notice).chain(route_notice).collect())
 }

@@ -1,5 +1,5 @@
 //! Delays the response that creates a Child SA for an address outside the routed networks until the gateways route that
-//! address into their TUN devices (`tasks::peer_routes`). Otherwise the replies to the peer's first packets could
+//! address into their TUN devices (`tasks::routes`). Otherwise the replies to the peer's first packets could
 //! reach a node that still sends them in cleartext (I8).
 
 use std::net::IpAddr;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   a tunnel's owner   has its link address, reads its table, and proposes the differences
-//!   every node         routes and guards the learned prefixes, and then publishes those of the tunnels that are up
+//!   every node         publishes the networks of the tunnels that are up, once `routes` has routed and guarded them
 //! ```
 //!
 //! While a child has no SA, the owner of its connection's segment withdraws its routes. The task sleeps until a
@@ -14,25 +14,23 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipsec::limits::login::{COMMITS, WORK_US};
-use ipsec::policy::{Child, Gateway, Link, Network, Selector};
+use ipsec::policy::{Child, Gateway, Link, Selector};
 use ipsec::rate::{Bucket, Rate};
 use ipsec::record::Guard;
 use ipsec::types::{Millis, Segment};
-use node_config::active::conflicts;
 use node_io::LinkWatch;
 use node_io::clock::{Clock, SystemClock};
 use node_io::netlink::Address;
 use node_observe::HealthCode;
+use node_steering::SteeringError;
 use node_steering::dynamic::{Exclusions, KernelTables, Learner, Published};
-use node_steering::{RouteManager, RoutePlan, SteeringError};
 use raft::state::{ChildName, Command, Draining, LearnRoutes, Prefixes, State, Touched};
 use raft::{Applied, Cluster};
-use tokio::sync::Mutex;
 use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::health::sources;
-use super::peer_routes::{member_addresses, peer_addresses};
+use super::routes::{Routed, member_addresses};
 use super::steering::SteeringContext;
 use crate::runtime::notifications::next_applied;
 
@@ -45,19 +43,16 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// A shorter lapse of the lease restarts no BGP session.
 const LEASE_GRACE: Duration = Duration::from_secs(1);
 /// A pass reads all kernel routes, also those that are refused. After one, the task therefore learns nothing for this many
-/// times its duration, up to a limit, unless its duties change. Committed routes are installed without that delay (I8).
+/// times its duration, up to a limit, unless its duties change.
 const REST_FACTOR: u32 = 3;
 const REST_MAX: Duration = Duration::from_secs(1);
 /// What a change of routes costs besides them: as much as allows a login's rate of commits.
 const COMMIT_US: u64 = WORK_US.per_second / COMMITS.per_second;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub async fn run(routes: &Mutex<RouteManager>, context: &SteeringContext) -> ! {
+pub async fn run(tun: String, routed: watch::Receiver<Routed>, context: &SteeringContext) -> ! {
     let (cluster, mut enforced) = (context.member.wait().await, context.gateway.enforced());
-    let mut agreed = context.gateway.watch_agreed();
-    let tun = routes.lock().await.tun().to_owned();
     let mut task = Task {
-        routes,
         context,
         cluster,
         tun,
@@ -66,18 +61,15 @@ pub async fn run(routes: &Mutex<RouteManager>, context: &SteeringContext) -> ! {
         held: BTreeSet::new(),
         learners: BTreeMap::new(),
         published: Published::default(),
-        routed: None,
+        routed,
         leased_at: None,
         work: BTreeMap::new(),
     };
     loop {
         task.reconfigure();
         if !task.is_needed() {
-            // The senders live as long as the context.
-            tokio::select! {
-                _ = enforced.changed() => {}
-                _ = agreed.changed() => {}
-            }
+            // The sender lives as long as the context.
+            let _ = enforced.changed().await;
             continue;
         }
         match LinkWatch::open() {
@@ -90,44 +82,7 @@ pub async fn run(routes: &Mutex<RouteManager>, context: &SteeringContext) -> ! {
     }
 }
 
-/// Routes the networks of `gateway` together with the learned prefixes and the addresses of its connected peers.
-pub async fn route(
-    routes: &mut RouteManager,
-    gateway: &Gateway,
-    context: &SteeringContext,
-) -> Result<(), SteeringError> {
-    let state = context.member.get().map(|cluster| cluster.state());
-    if let Some(state) = &state {
-        routes.add_peers(peer_addresses(state, gateway));
-    }
-    route_learned(routes, gateway, &state.unwrap_or_default(), context).await
-}
-
-async fn route_learned(
-    routes: &mut RouteManager,
-    gateway: &Gateway,
-    state: &State,
-    context: &SteeringContext,
-) -> Result<(), SteeringError> {
-    let host = if state.learned().is_empty() { Arc::default() } else { context.gateway.inspect_host().await };
-    sources::follow_cluster_version(routes, state);
-    let mut plan = RoutePlan::with_learned(gateway, state.learned(), &host);
-    // The other nodes carry the tunnels of a revision that this one has skipped.
-    if let Some(skipped) = context.gateway.skipped() {
-        let (host, members) = (context.gateway.inspect_host().await, conflicts::members(state));
-        let routable = |network| conflicts::is_routable(network, &host, &members);
-        plan.add_networks_of(RoutePlan::with_learned(&skipped, state.learned(), &host), routable);
-    }
-    routes.apply(plan, member_addresses(state)).await
-}
-
-/// Returns the learned prefixes of each child.
-fn prefixes(state: &State) -> Vec<(ChildName, Vec<Network>)> {
-    state.learned().iter().map(|(name, all)| (name.clone(), all.keys().copied().collect())).collect()
-}
-
 struct Task<'a> {
-    routes: &'a Mutex<RouteManager>,
     context: &'a SteeringContext,
     cluster: Cluster,
     tun: String,
@@ -139,8 +94,7 @@ struct Task<'a> {
     /// By the link's remote address.
     learners: BTreeMap<IpAddr, Learner>,
     published: Published,
-    /// The learned prefixes of each child that the kernel routes, if they are known.
-    routed: Option<Vec<(ChildName, Vec<Network>)>>,
+    routed: watch::Receiver<Routed>,
     /// When this node last held its lease.
     leased_at: Option<Instant>,
     /// The work that the recent changes of each child's routes have caused.
@@ -162,14 +116,10 @@ impl Task<'_> {
             (ChildName::new(&connection.name, &child.name), (*link, child.remote_ts.clone()))
         });
         self.links = links.collect();
-        self.routed = None;
     }
 
     fn is_needed(&self) -> bool {
-        // The other nodes may learn prefixes for a revision that this one has skipped.
-        let may_learn = !self.cluster.state().learned().is_empty()
-            || self.context.gateway.skipped().is_some_and(|it| it.links().next().is_some());
-        self.gateway.revision > 0 && may_learn
+        self.gateway.revision > 0 && !self.cluster.state().learned().is_empty()
             || !self.links.is_empty()
             || self.gateway.publish_table.is_some()
     }
@@ -227,6 +177,10 @@ impl Task<'_> {
                     Err(RecvError::Closed) => std::future::pending().await,
                     notification => notification.ok(),
                 },
+                Ok(()) = self.routed.changed() => {
+                    due = Instant::now();
+                    continue;
+                }
                 () = watch.changed() => {
                     due = due.min(rests_until.max(Instant::now() + PAUSE));
                     continue;
@@ -304,20 +258,10 @@ impl Task<'_> {
         self.learners.retain(|ip, _| links.iter().any(|link| link.remote == *ip));
         tables.hold(&links, &mut self.held, |link| drop(self.learners.remove(&link.remote))).await?;
 
-        if self.routed != Some(prefixes(state)) {
-            let mut routes = self.routes.lock().await;
-            // Another revision may have been routed, and more routes committed, during the wait for the lock.
-            let gateway = self.context.gateway.load().clone();
-            let current = self.cluster.state();
-            // A newer revision without `learn` makes the owner forget prefixes that it may route by other settings.
-            let mut learners = self.links.iter().filter(|(_, (link, _))| link.learn.is_some());
-            let all_have_prefixes = learners.all(|(name, _)| current.learned().get(name).is_some());
-            if all_have_prefixes || self.context.gateway.is_up_to_date(&current) {
-                route_learned(&mut routes, &gateway, &current, self.context).await?;
-                self.routed = Some(prefixes(&current));
-            }
-        }
-        tables.publish(self.gateway.publish_table.filter(|_| duties.publishes), &self.published).await?;
+        let may_add = self.routed.borrow_and_update().has_prefixes_of(state);
+        tables
+            .publish(self.gateway.publish_table.filter(|_| duties.publishes), &self.published, may_add)
+            .await?;
 
         let host = self.context.gateway.inspect_host().await;
         let exclusions = Exclusions::new(&self.gateway, &host, &member_addresses(state));

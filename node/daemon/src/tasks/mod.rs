@@ -18,6 +18,7 @@ pub mod peer_routes;
 pub mod pmtu;
 pub mod proxy;
 pub mod resolver;
+pub mod routes;
 pub mod stats;
 pub mod steering;
 pub mod time_sync;

@@ -1,7 +1,6 @@
-//! The steering task: routes the configured networks, and holds the service addresses while this node owns them.
+//! The steering task: holds the service addresses while this node owns them, and runs the tasks that share the routes.
 //!
 //! ```text
-//!   a configuration is committed                      ──>  its networks are routed, then it is in force
 //!   segment 0 is served here, and the lease is valid  ──>  hold: announce, and respond to ARP/ND
 //!   it is not, or the lease has lapsed                ──>  release: stop responding
 //! ```
@@ -38,7 +37,8 @@ use crate::tasks::health::{firewall, sources};
 use crate::tasks::hook;
 use crate::tasks::hook_runner::HookRunner;
 use crate::tasks::host::HostMonitor;
-use crate::tasks::{peer_routes, tunnel_routes};
+use crate::tasks::routes::{self, Routed};
+use crate::tasks::tunnel_routes;
 
 /// The shortest interval for checking the lease, which is due when it would expire. Changes of segment 0 are signalled immediately.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -47,7 +47,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Retry delay after an error.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Interval for rereading the host's settings, which an administrator may fix at run time.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -80,11 +80,13 @@ pub async fn run(
     let worker = context.worker.clone();
     let entitled = Arc::new(move || worker.holds_lease());
     let firewall_check = steering.firewall_check();
+    let routed = watch::Sender::new(Routed::default());
     let mut task = AddressTask {
         steering,
         context: &context,
         entitled,
         impaired: host.impaired(),
+        routed: routed.subscribe(),
         host_checked_at: None,
         had_sender: false,
         has_hooks: hooks.is_some(),
@@ -92,11 +94,11 @@ pub async fn run(
     };
     let hooks = hook::run(hooks, task.is_holder.subscribe(), &context.observe);
     let tunnel_routes = tunnel_routes::run(routes.tunnel_routes(), &context);
+    let tun = routes.tun().to_owned();
     let routes = Mutex::new(routes);
     tokio::select! {
-        never = route(&routes, &context) => match never {},
-        never = peer_routes::run(&routes, &context) => match never {},
-        never = dynamic_routes::run(&routes, &context) => match never {},
+        never = routes::run(&routes, &routed, &context) => match never {},
+        never = dynamic_routes::run(tun, routed.subscribe(), &context) => match never {},
         never = host.run(&routes, &context.worker, &context.observe) => match never {},
         never = firewall::watch(firewall_check, &routes, &context) => match never {},
         never = sources::watch(&routes, &context) => match never {},
@@ -116,44 +118,12 @@ pub fn may_answer(member: &MemberWatch, settings: &ClusterSettings) -> bool {
     !settings.unfit(&cluster.state()).contains(&cluster.node()) || drain::owned(&cluster, cluster.node()) > 0
 }
 
-/// Routes each committed configuration and puts it in force. The previous process's blackhole routes stay until the
-/// first.
-async fn route(routes: &Mutex<RouteManager>, context: &SteeringContext) -> ! {
-    let mut agreed = context.gateway.watch_agreed();
-    agreed.mark_changed();
-    loop {
-        // The sender lives as long as the context. It also reports changes of the host, on which the routes of a skipped
-        // revision depend.
-        let _ = agreed.changed().await;
-        let next = context.gateway.selected();
-        let is_pending = next.revision != context.gateway.load().revision;
-        if next.revision == 0 || !is_pending && context.gateway.skipped().is_none() {
-            continue;
-        }
-        // Held until `next` is in force: `dynamic_routes` would otherwise restore the routes of the previous revision.
-        let mut routes = routes.lock().await;
-        let routed = dynamic_routes::route(&mut routes, &next, context).await;
-        match routed {
-            Ok(()) if is_pending => {
-                context.snat.configure(&next.snat).await;
-                context.gateway.enforce(next);
-            }
-            Ok(()) => {}
-            Err(error) => {
-                drop(routes);
-                context.observe.raise(HealthCode::Steering, error.to_string());
-                tokio::time::sleep(RETRY_DELAY).await;
-                agreed.mark_changed();
-            }
-        }
-    }
-}
-
 struct AddressTask<'a> {
     steering: Steering,
     context: &'a SteeringContext,
     entitled: Entitled,
     impaired: watch::Receiver<bool>,
+    routed: watch::Receiver<Routed>,
     host_checked_at: Option<Instant>,
     /// Whether another node was sending reception probes at that check.
     had_sender: bool,
@@ -181,8 +151,7 @@ impl AddressTask<'_> {
         let observe = &self.context.observe;
         let wait = match &done {
             Ok(()) => {
-                // Keep the health code while a configuration still cannot be routed.
-                if self.context.gateway.pending().is_none() {
+                if !self.routed.borrow().has_failed {
                     observe.clear(HealthCode::Steering);
                 }
                 if (self.entitled)() && !self.serves_segment_0() {

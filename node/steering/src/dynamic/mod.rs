@@ -93,7 +93,13 @@ impl KernelTables {
     }
 
     /// Makes the published routes equal to the networks of `published` in `table`, or removes all if there is no table.
-    pub async fn publish(&self, table: Option<u8>, published: &Published) -> Result<(), NetlinkError> {
+    /// Without `may_add`, it only removes routes.
+    pub async fn publish(
+        &self,
+        table: Option<u8>,
+        published: &Published,
+        may_add: bool,
+    ) -> Result<(), NetlinkError> {
         let route = |to| {
             let route = Route { to, via: Via::Link(self.tun), metric: METRIC_PUBLISHED };
             Some(TableRoute { table: table?, route, router: None })
@@ -102,7 +108,7 @@ impl KernelTables {
         for route in self.published.difference(&wanted) {
             self.netlink.remove_table_route(*route).await?;
         }
-        for route in wanted.difference(&self.published) {
+        for route in wanted.difference(&self.published).filter(|_| may_add) {
             self.netlink.put_table_route(*route).await?;
         }
         Ok(())

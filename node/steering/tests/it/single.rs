@@ -204,11 +204,8 @@ fn peer_stays_reachable_while_its_routes_change() {
             );
             let source = GatewaySource { toml, ..GatewaySource::default() }.with_dialect(Dialect::LATEST);
             let peers = BTreeSet::from_iter(remote.ends_with("'dynamic'").then(|| peer.parse().unwrap()));
-            routes.add_peers(peers.clone());
-            let mut applying = pin!(async {
-                routes.apply(RoutePlan::of(&compile(&source, 1).unwrap()), Vec::new()).await.unwrap();
-                routes.set_peers(Vec::new(), Some(peers)).await;
-            });
+            let plan = RoutePlan::of(&compile(&source, 1).unwrap());
+            let mut applying = pin!(async { routes.apply(plan, Vec::new(), peers).await.unwrap() });
             // Runs whenever the change resumes, and so after each netlink request.
             let observed = poll_fn(|context| {
                 let inner = device_towards(&format!("{peer} from 10.10.0.80 iif in0"));
@@ -418,8 +415,11 @@ fn outer_and_cluster_packets_bypass_the_routes() {
         let (steering, mut routes) = Steering::up(config()).await.unwrap();
         let data_dir = tempfile::tempdir().unwrap();
         routes.persist_in(data_dir.path());
-        routes.apply(RoutePlan::of(&compile(&source, 1).unwrap()), members.clone()).await.unwrap();
-        routes.set_peers(members, Some(ips(&["203.0.113.7", "2001:db8:1::50"]).into_iter().collect())).await;
+        routes
+            .apply(RoutePlan::of(&compile(&source, 1).unwrap()), members.clone(), BTreeSet::new())
+            .await
+            .unwrap();
+        routes.set_peers(members, ips(&["203.0.113.7", "2001:db8:1::50"]).into_iter().collect()).await;
         for (packet, expected) in [
             ("172.16.0.7", "dev pontoon0 src 10.10.0.11"),
             ("172.16.0.7 ipproto udp sport 4500", "via 192.0.2.50"),

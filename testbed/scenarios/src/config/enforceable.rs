@@ -5,6 +5,7 @@ use testbed_net::world::cluster::{LINK_DEVICE, Placement};
 use testbed_net::world::pontoon::CliOutput;
 
 use crate::prelude::*;
+use crate::routing::{Peer, connection};
 
 scenarios! {
     /// check, apply and rollback refuse what any live node cannot enforce, with the reason
@@ -86,7 +87,15 @@ fn last_enforceable(env: &TestEnv) -> Result {
     fixture.cluster.stop(third)?;
     fixture.cluster.machine(third).address(LINK_DEVICE, IN_SITE)?;
     fixture.cluster.machine(third).address(LINK_DEVICE, "172.16.7.1/24")?;
-    fixture.cluster.any()?.apply(&with_site(&format!("{SITE}\", \"172.16.6.0/24\", \"172.16.7.0/24")))?;
+    let with_dynamic = format!(
+        "[connections.carol]\nlocal = {{ id = 'gw', auth = 'psk' }}\nremote = {{ id = 'carol', auth = 'psk' }}\n\
+         children.net = {{ local_ts = '{NET}', remote_ts = 'dynamic' }}\n[connections.clients]"
+    );
+    let skipped = with_site(&format!("{SITE}\", \"172.16.6.0/24\", \"172.16.7.0/24"));
+    let skipped = skipped.replace("[connections.clients]", &with_dynamic);
+    fixture.cluster.any()?.apply(&skipped)?;
+    let carol = Peer::start(&mut fixture.cluster, "announce", "carol", 53)?;
+    carol.charon.connect(&connection("carol", "dynamic", NET))?;
     // At the first start the node receives the revision from the others; at the second it is in its own log.
     for _ in 0..2 {
         fixture.cluster.restart(third)?;
@@ -97,6 +106,8 @@ fn last_enforceable(env: &TestEnv) -> Result {
             let route = || fixture.cluster.machine(third).ip(&format!("route get {ip}"));
             eventually(TIMEOUT, || expect_text(&route()?, &[device]))?;
         }
+        let peers = || fixture.cluster.machine(third).ip("route show table 214");
+        eventually(TIMEOUT, || expect_text(&peers()?, &["198.51.100.53 dev pontoon0"]))?;
         fixture.cluster.wait_balanced()?;
         fixture.reconnect_until(|owner| Ok(owner == third))?;
         fixture.ping()?;
@@ -105,8 +116,13 @@ fn last_enforceable(env: &TestEnv) -> Result {
 
     // An address in the pool conflicts with every revision.
     fixture.cluster.machine(third).address(LINK_DEVICE, "10.99.200.1/16")?;
+    fixture.cluster.wait_served()?;
+    fixture.cluster.any()?.apply(&(skipped + "[pools.later]\naddresses = '172.16.8.0/24'\n"))?;
     fixture.cluster.restart(third)?;
     reports(&fixture, "config-unusable", "10.99.200.1")?;
+    // The node blocks the new network, and still those of its previous process.
+    let blocked = || fixture.cluster.machine(third).ip("route show type blackhole");
+    eventually(TIMEOUT, || expect_text(&blocked()?, &["172.16.8.0/24", POOL]))?;
     let elsewhere = |it: &Placement| it.owner.is_some_and(|owner| owner != third);
     wait_until!(TIMEOUT, fixture.cluster.placement()?.iter().all(elsewhere), "{third} keeps segments")?;
     fixture.ping()?;
