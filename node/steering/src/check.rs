@@ -2,9 +2,8 @@
 
 use std::net::IpAddr;
 
-use ipsec::policy::Network;
 use node_config::networks::masked;
-use node_io::netlink::{Address, Link, Netlink, host_prefix};
+use node_io::netlink::{Address, Link, Netlink};
 
 use super::{
     Config, Device, MTU_MIN, Mode, RELAY_HEADERS_V4, RELAY_HEADERS_V6, ServiceAddress, Side, SteeringError,
@@ -125,35 +124,6 @@ pub(super) async fn tun_mtu(
         mtu = mtu.min(netlink.mtu(own.link).await?.saturating_sub(headers).max(MTU_MIN));
     }
     Ok(mtu)
-}
-
-/// Checks that `networks` can be routed into the TUN without cutting the node off.
-pub(super) async fn networks(
-    netlink: &Netlink,
-    networks: &[Network],
-    config: &Config,
-) -> Result<(), SteeringError> {
-    let on_link: Vec<ServiceAddress> = netlink
-        .addresses_without_links(&config.tun)
-        .await?
-        .into_iter()
-        .map(|own| ServiceAddress { ip: own.ip, prefix: own.prefix })
-        .chain([&config.outside, &config.inside].into_iter().flat_map(|side| side.addresses.clone()))
-        .collect();
-    for network in networks {
-        if network.prefix == 0 {
-            return Err(SteeringError::DefaultRoute { network: *network });
-        }
-        // A host address on the TUN or loopback device has no subnet to cut off. A service address is checked with the
-        // prefix of its side.
-        let is_cut_off = |own: &&ServiceAddress| {
-            network.contains(own.ip) && network.prefix >= own.prefix && own.prefix < host_prefix(own.ip)
-        };
-        if let Some(own) = on_link.iter().find(is_cut_off) {
-            return Err(SteeringError::ContainsNodeAddress { network: *network, ip: own.ip });
-        }
-    }
-    Ok(())
 }
 
 fn in_subnet(service: &ServiceAddress, own: &Address) -> bool {

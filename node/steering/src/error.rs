@@ -3,7 +3,6 @@
 use std::io;
 use std::net::IpAddr;
 
-use ipsec::policy::Network;
 use node_io::netlink::NetlinkError;
 
 use super::neighbour::mac_text;
@@ -38,12 +37,6 @@ pub enum SteeringError {
     /// The kernel would not forward packets between the clients and the protected network.
     #[error("{0}")]
     NotForwarding(SysctlAdvice),
-    /// Routing everything into the TUN would take the node off the network.
-    #[error("{network} is a default route: tunnelling it would cut this node off the network")]
-    DefaultRoute { network: Network },
-    /// A network that contains an address of this node.
-    #[error("{network} contains {ip}, an address of this node")]
-    ContainsNodeAddress { network: Network, ip: IpAddr },
     /// A capability is missing.
     #[error("not permitted to {doing}: {capability} is missing: {source}")]
     NotPermitted { doing: String, capability: &'static str, source: io::Error },
@@ -87,9 +80,6 @@ impl SteeringError {
             SteeringError::Filter(_) => Some(
                 "run `pontoon doctor`, which names the kernel modules, or set steering = \"announce\"".into(),
             ),
-            SteeringError::DefaultRoute { .. } | SteeringError::ContainsNodeAddress { .. } => {
-                Some("narrow the peer's networks in gateway.toml".into())
-            }
             SteeringError::NotPermitted { capability, .. } => {
                 Some(format!("run as root, or with AmbientCapabilities={capability}"))
             }

@@ -93,8 +93,18 @@ impl RoutePlan {
         plan
     }
 
-    /// Also routes the networks of `other` that are `routable`, so that packets to them do not leave in cleartext.
-    pub fn add_networks_of(&mut self, other: RoutePlan, routable: impl Fn(Network) -> bool) {
+    /// Removes the networks that are not `routable`.
+    pub fn retain(&mut self, routable: impl Fn(Network) -> bool) {
+        self.networks.retain(|network, _| routable(*network));
+        // The others add no route to their networks, so only the family matters.
+        let has_family = |network: &Network| routable(masked(network.address, 0));
+        self.default_sources = Ranges::of(self.default_sources.networks().filter(has_family));
+        self.peer_networks.retain(has_family);
+        self.peer_sources.retain(has_family);
+    }
+
+    /// Also routes the networks of `other`.
+    pub fn add_networks_of(&mut self, other: RoutePlan) {
         let RoutePlan {
             networks,
             bypasses,
@@ -108,16 +118,12 @@ impl RoutePlan {
             forged_source: _,
             link_addresses: _,
         } = other;
-        for (network, local) in networks.into_iter().filter(|(network, _)| routable(*network)) {
+        for (network, local) in networks {
             self.networks.entry(network).or_insert(local);
         }
-        for (first, last) in default_sources.iter().filter(|(first, _)| routable(masked(*first, 0))) {
-            self.default_sources.insert(first, last);
-        }
-        // These two add no route to their networks, so only the family matters.
-        let has_family = |network: &Network| routable(masked(network.address, 0));
-        self.peer_networks.extend(peer_networks.into_iter().filter(has_family));
-        self.peer_sources.extend(peer_sources.into_iter().filter(has_family));
+        self.default_sources.add_all(&default_sources);
+        self.peer_networks.extend(peer_networks);
+        self.peer_sources.extend(peer_sources);
         self.remote_hosts.extend(remote_hosts);
         self.bypasses |= bypasses;
     }
@@ -149,10 +155,6 @@ impl RoutePlan {
     }
 
     fn add_links(&mut self, gateway: &Gateway, learned: &LearnedRoutes, machine: &Host) {
-        let is_connected = |to: &Network| {
-            let mut own = machine.outside.iter().chain(&machine.inside).chain(&machine.connected);
-            own.any(|&(ip, prefix)| prefix <= to.prefix && masked(ip, prefix).overlaps(to))
-        };
         for (connection, child, link) in gateway.links() {
             // Without a host route or a named source, the owner reaches the peer from the link address.
             self.networks.remove(&host(link.remote));
@@ -162,7 +164,7 @@ impl RoutePlan {
             self.link_addresses.push(link.local);
             let Some(learn) = link.learn else { continue };
             let prefixes = learned.get(&ChildName::new(&connection.name, &child.name)).into_iter().flatten();
-            for (&prefix, _) in prefixes.filter(|(prefix, _)| !is_connected(prefix)) {
+            for (&prefix, _) in prefixes.filter(|(prefix, _)| !machine.is_connected(prefix)) {
                 if prefix.prefix > 0 || learn.accepts_default {
                     self.add(prefix, &child.mapped_local(&[]));
                 }

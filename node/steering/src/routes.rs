@@ -31,7 +31,7 @@ use super::route_plan::RoutePlan;
 use super::saved_guard::{SavedGuard, has_member};
 use super::source_check::{ForgedSource, SourceCheck};
 use super::source_guard::{SourceGuard, Sources};
-use super::{Config, SteeringError, check, default_route, log_cleanup_error, sysctl};
+use super::{Config, SteeringError, default_route, log_cleanup_error, sysctl};
 
 /// Routes into the TUN take precedence over the blackholes. An administrator's route without a metric overrides both.
 pub const METRIC_OPEN: u32 = 50;
@@ -129,13 +129,13 @@ impl RouteManager {
     }
 
     /// Routes these networks (pools and peers' networks) into the TUN, with blackholes for when the TUN is gone.
-    /// Removes pontoon's routes to other networks, including those left by an earlier process.
+    /// Removes pontoon's routes to other networks, including those left by an earlier process. Conflicts with the
+    /// host's addresses are not checked here: `node_config::active` selects a revision without them.
     ///
     /// Succeeds once no packet to them can leave in cleartext. With the guard in place, a route that the kernel rejects
     /// is not an error here: the reconciler retries and reports it. After an error the previous networks stay in
     /// effect.
     pub async fn set(&mut self, networks: &[Network]) -> Result<(), SteeringError> {
-        check::networks(&self.netlink, networks, &self.config).await?;
         let all = networks.iter().copied().chain(default_route::networks(&self.plan.default_sources));
         sysctl::prepare_forwarding(&self.config, all.map(|network| network.address))?;
         let outcome = self.install(networks, true).await?;
@@ -159,14 +159,10 @@ impl RouteManager {
         self.set(&networks).await.inspect_err(|_| (self.plan, self.members, self.peers) = previous)
     }
 
-    /// Before the first `set`, blocks the networks of `plan` beside those of an earlier process. The reconciler retries
-    /// and reports what fails.
-    pub async fn block(&mut self, plan: &RoutePlan) -> Result<(), NetlinkError> {
+    /// Returns the networks and default routes that are blocked, by this process or an earlier one.
+    pub async fn blocked(&mut self) -> Result<Vec<Network>, NetlinkError> {
         self.inherit().await?;
-        self.networks =
-            Vec::from_iter(BTreeSet::from_iter([plan.networks(), self.networks.clone()].concat()));
-        self.plan.default_sources.add_all(&plan.default_sources);
-        self.repair().await.map(drop)
+        Ok(self.networks.iter().copied().chain(default_route::networks(&self.plan.default_sources)).collect())
     }
 
     /// Replaces the members and the routed outer addresses of peers. The reconciler retries and reports what fails.

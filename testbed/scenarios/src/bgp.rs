@@ -72,14 +72,29 @@ fn routes(env: &TestEnv) -> Result {
     cloud.cluster.any()?.apply(&limited)?;
     cloud.birdc("router", "enable extra")?;
     reports(Some(&format!("{EXTRA} exceeds learn.max_routes")))?;
+    // A node's conflict with one network, that of a link, delays no other route.
+    let third = cloud.cluster.other_than(&owners)?;
+    let on_third = |verb: &str, address: &str| {
+        cloud.cluster.machine(third).ip(&format!("address {verb} {address} dev {LINK_DEVICE}"))
+    };
+    cloud.birdc("router", "disable extra")?;
     cloud.cluster.any()?.apply(&cloud::gateway())?;
+    on_third("add", "169.254.11.3/24")?;
+    cloud.birdc("router", "enable extra")?;
     wait_published(&cloud, PREFIXES + 1)?;
+    let route = || cloud.cluster.machine(third).ip(&format!("route show {EXTRA}"));
+    eventually(TIMEOUT, || expect_text(&route()?, &["pontoon0"]))?;
+    on_third("del", "169.254.11.3/24")?;
     reports(None)?;
+    on_third("add", "10.40.1.1/16")?;
+    cloud.cluster.node(third).wait_health("dynamic-routes", Some("not used on this node"), TIMEOUT)?;
+    wait_eq(TIMEOUT, "a route within a connected network", String::new(), route)?;
+    on_third("del", "10.40.1.1/16")?;
+    eventually(TIMEOUT, || expect_text(&route()?, &["pontoon0"]))?;
     cloud.birdc("router", "disable extra")?;
     wait_published(&cloud, PREFIXES)?;
 
     // The node's default route leads to the outside network.
-    let third = cloud.cluster.other_than(&owners)?;
     cloud.cluster.server.ip(&format!("route add {EXTRA} via {}", third.inside()))?;
     cloud.cluster.fabric.add_rule(&format!("oifname \"out-*\" ip daddr {EXTRA} counter"))?;
     let leaks = |cluster: &Cluster| -> Result<bool> {
@@ -158,6 +173,9 @@ fn lagging_node_keeps_routes(cloud: &mut Cloud, late: Edge, other: Edge) -> Resu
     cluster.node(other).apply(&format!("{learning}[pools.conflicting]\naddresses = '172.16.5.0/24'\n"))?;
     cluster.restart(late)?;
     eventually(TIMEOUT, || cluster.node(late).wait_health("config-not-enforced", Some("serving"), TIMEOUT))?;
+    let diff = run_on_file(cluster.node(late), &["config", "diff"], &learning)?;
+    expect_text(&diff.stdout, &["unless they are learned: 172.16.5.0/24"])
+        .context("against the skipped revision")?;
     cloud.birdc("router", "enable extra")?;
     let route = || cloud.cluster.machine(late).ip(&format!("route show {EXTRA}"));
     eventually(TIMEOUT, || expect_text(&route()?, &["pontoon0"])).context("learned under a skipped revision")

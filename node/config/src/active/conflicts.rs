@@ -159,7 +159,7 @@ fn conflict(routed: &Routed, host: &Host, members: &[Advertised]) -> Option<(boo
     if network.prefix == 0 && !routed.is_scoped {
         return Some((true, "would replace the default route".to_owned()));
     }
-    if let Some(why) = if network.address.is_ipv4() { &host.no_ipv4 } else { &host.no_ipv6 } {
+    if let Some(why) = host.no_forwarding(network.address) {
         return Some((true, format!("cannot be forwarded: {why}")));
     }
     if network.prefix == 0 {

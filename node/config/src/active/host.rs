@@ -2,10 +2,12 @@
 
 use std::net::IpAddr;
 
+use ipsec::policy::Network;
 use node_io::ipv6_forwarding;
 use node_io::netlink::{Netlink, NetlinkError};
 use serde::{Deserialize, Serialize};
 
+use crate::networks::masked;
 use crate::{Link, NodeConfig};
 
 /// An address with the prefix length of its link.
@@ -60,6 +62,17 @@ impl Host {
             no_ipv4: forwarding(&config.inside.device).or_else(|| forwarding(&config.tun)),
             no_ipv6,
         })
+    }
+
+    /// Returns whether `network` lies within the network of a device or of a service address.
+    pub fn is_connected(&self, network: &Network) -> bool {
+        let mut own = self.outside.iter().chain(&self.inside).chain(&self.connected);
+        own.any(|&(ip, prefix)| prefix <= network.prefix && masked(ip, prefix).overlaps(network))
+    }
+
+    /// Returns why packets of the family of `ip` are not forwarded, if they are not.
+    pub fn no_forwarding(&self, ip: IpAddr) -> Option<&str> {
+        if ip.is_ipv4() { self.no_ipv4.as_deref() } else { self.no_ipv6.as_deref() }
     }
 }
 

@@ -67,6 +67,8 @@ pub struct Selection {
     pub gateway: Arc<Gateway>,
     /// The newest later revision that this node understands. It has a fatal conflict.
     pub skipped: Option<Arc<Gateway>>,
+    /// The host for which this selection was made. Another selection follows when it changes.
+    pub host: Arc<Host>,
     /// The parts of the newest revision that this node does not enforce.
     reasons: Vec<String>,
     /// The parts of `gateway` that conflict with the host or the members as they are now.
@@ -165,6 +167,12 @@ impl CurrentGateway {
         self.0.selection.borrow().gateway.clone()
     }
 
+    /// Returns the newest configuration that this node understands, even if it has skipped it.
+    pub fn newest(&self) -> Arc<Gateway> {
+        let selection = self.0.selection.borrow();
+        selection.skipped.as_ref().unwrap_or(&selection.gateway).clone()
+    }
+
     /// Returns the active configuration, whose revision is 0 if there is none yet.
     pub fn load(&self) -> Guard<Arc<Gateway>> {
         self.0.active.load()
@@ -213,8 +221,14 @@ impl CurrentGateway {
             }
         }
         let conflicts = conflicts::conflicts(&gateway, host, members).into_iter().map(|it| it.text).collect();
-        let selection =
-            Selection { revision, gateway, skipped, reasons: reasons.unwrap_or(known), conflicts };
+        let selection = Selection {
+            revision,
+            gateway,
+            skipped,
+            host: host.clone(),
+            reasons: reasons.unwrap_or(known),
+            conflicts,
+        };
         if let Some(problem) = selection.problem().filter(|problem| self.problem().as_ref() != Some(problem))
         {
             tracing::error!(problem, "the gateway configuration is not fully enforced");

@@ -100,7 +100,7 @@ impl ConfigStore for Daemon {
         let cluster = self.member()?;
         let wanted = StatsRequest { host: true, ..StatsRequest::default() };
         let nodes = stats::gather(&cluster, &self.rpc, &wanted, stats::RPC_TIMEOUT).await;
-        let (state, old, utc) = (cluster.state(), self.gateway.load().clone(), self.clock.certificate_time());
+        let (state, old, utc) = (cluster.state(), self.gateway.newest(), self.clock.certificate_time());
         let (paths, now_s) = (PathReports::new(&state, &nodes), self.clock.certificate_time_s());
         blocking(move || {
             let (impact, mut notices) = impact(&state, &old, &new, utc);
@@ -183,7 +183,7 @@ impl ConfigStore for Daemon {
     }
 
     async fn access_changes(&self, new: Arc<Gateway>) -> ControlResult<Vec<AccessChange>> {
-        let (state, old, utc) = (self.member()?.state(), self.gateway.load().clone(), self.clock.utc());
+        let (state, old, utc) = (self.member()?.state(), self.gateway.newest(), self.clock.utc());
         blocking(move || {
             let new = Gateway { addresses: old.addresses.clone(), ..Arc::unwrap_or_clone(new) };
             super::access::changes::between([&old, &new], &state, utc)

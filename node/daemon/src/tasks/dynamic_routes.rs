@@ -18,6 +18,7 @@ use ipsec::policy::{Child, Gateway, Link, Selector};
 use ipsec::rate::{Bucket, Rate};
 use ipsec::record::Guard;
 use ipsec::types::{Millis, Segment};
+use node_config::active::host::Host;
 use node_io::LinkWatch;
 use node_io::clock::{Clock, SystemClock};
 use node_io::netlink::Address;
@@ -266,6 +267,7 @@ impl Task<'_> {
         let host = self.context.gateway.inspect_host().await;
         let exclusions = Exclusions::new(&self.gateway, &host, &member_addresses(state));
         let (proposals, mut problems) = self.learn(state, duties, &mut tables, &exclusions);
+        problems.extend(unrouted(state, &host));
         problems.extend(inseparable(state));
         Ok((proposals, problems))
     }
@@ -374,6 +376,18 @@ fn cost_us(LearnRoutes { name, changes, .. }: &LearnRoutes, state: &State, gatew
     let indexed = children.map(of_child).sum::<usize>() + changes.as_ref().map_or(0, Prefixes::len);
     let read: usize = state.learned().iter().map(|(_, prefixes)| prefixes.len()).sum();
     COMMIT_US + (indexed + read) as u64
+}
+
+/// Describes an announced prefix that this node does not route. The tunnel's owner refuses only those within its own
+/// networks.
+fn unrouted(state: &State, host: &Host) -> Option<String> {
+    state.learned().iter().find_map(|(name, prefixes)| {
+        let (prefix, _) =
+            prefixes.iter().find(|(prefix, announced)| **announced && host.is_connected(prefix))?;
+        Some(format!(
+            "{name}: the route {prefix} is not used on this node, because it overlaps a connected network"
+        ))
+    })
 }
 
 /// Describes two redundant connections that placement cannot separate: they have the same segment or, with own

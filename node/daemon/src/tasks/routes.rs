@@ -9,8 +9,7 @@
 
 use std::net::IpAddr;
 
-use ipsec::policy::Network;
-use node_config::active::host::Host;
+use ipsec::policy::{Gateway, Network};
 use node_config::active::{Selection, conflicts};
 use node_observe::HealthCode;
 use node_steering::{RouteManager, RoutePlan, SteeringError};
@@ -56,6 +55,7 @@ pub async fn run(
         selection: Selection::default(),
         peers: Peers::default(),
         members: Vec::new(),
+        index: 0,
         is_outdated: false,
         retry_at: None,
     };
@@ -77,8 +77,12 @@ pub async fn run(
             },
         }
         notifications.extend((0..applied.len()).map(|_| applied.try_recv().ok()));
-        let index = task.pass(&cluster.state(), notifications).await;
-        progress.send_modify(|reached| *reached = index.max(*reached));
+        let state = cluster.state();
+        task.pass(&state, notifications).await;
+        // A peer may have been admitted by a revision that is not routed yet.
+        if !task.is_outdated && task.selection.has_examined(&state) {
+            progress.send_replace(task.index);
+        }
     }
 }
 
@@ -97,22 +101,23 @@ struct Task<'a> {
     /// For the revisions of the plan that the kernel has.
     peers: Peers,
     members: Vec<IpAddr>,
+    /// The log index up to which `peers` has followed the IKE SAs.
+    index: u64,
     /// An input of the plan has changed.
     is_outdated: bool,
     retry_at: Option<Instant>,
 }
 
 impl Task<'_> {
-    /// Brings the routes up to date with `state`. `None` stands for lost notifications. Returns the log index up to which
-    /// the peers are routed.
-    async fn pass(&mut self, state: &State, notifications: Vec<Option<Applied>>) -> u64 {
-        let (mut index, mut peers_changed, mut prefixes_touched, mut is_complete) = (0, false, false, true);
+    /// Brings the routes up to date with `state`. `None` stands for lost notifications.
+    async fn pass(&mut self, state: &State, notifications: Vec<Option<Applied>>) {
+        let (mut peers_changed, mut prefixes_touched, mut is_complete) = (false, false, true);
         for notification in notifications {
-            let Some(Applied::Command { touched, index: at }) = notification else {
+            let Some(Applied::Command { touched, index }) = notification else {
                 is_complete = false;
                 continue;
             };
-            index = at;
+            self.index = self.index.max(index);
             for touched in touched.iter() {
                 match touched {
                     Touched::Ike(spi) => peers_changed |= self.peers.update(state, *spi),
@@ -124,7 +129,8 @@ impl Task<'_> {
         }
         if !is_complete {
             self.peers.reread(state);
-            (index, peers_changed, prefixes_touched) = (state.applied(), true, true);
+            self.index = state.applied();
+            (peers_changed, prefixes_touched) = (true, true);
         }
         self.is_outdated |= prefixes_touched && !self.routed.borrow().has_prefixes_of(state);
         if peers_changed {
@@ -136,7 +142,6 @@ impl Task<'_> {
         if self.is_outdated && self.retry_at.is_none() && self.selection.has_examined(state) {
             self.replan(state).await;
         }
-        index
     }
 
     async fn replan(&mut self, state: &State) {
@@ -156,10 +161,13 @@ impl Task<'_> {
     /// Gives the kernel the plan for the selection, and puts the selected revision in force.
     async fn route(&mut self, state: &State) -> Result<(), SteeringError> {
         let (gateway, selected) = (&self.context.gateway, self.selection.gateway.clone());
-        let plan = plan(&self.selection, state, &*gateway.inspect_host().await);
+        let Some(plan) = plan(&self.selection, state) else { return Ok(()) };
         let mut routes = self.routes.lock().await;
-        if selected.revision == 0 {
-            return Ok(routes.block(&plan).await?);
+        // No plan has the networks of a family that is not forwarded. Forwarding can start at any time, so a node that
+        // has no revision to serve leaves them blocked.
+        let is_unforwarded = |network: &Network| self.selection.host.no_forwarding(network.address).is_some();
+        if selected.revision == 0 && routes.blocked().await?.iter().any(is_unforwarded) {
+            return Ok(());
         }
         let revisions = Vec::from_iter([&selected].into_iter().chain(&self.selection.skipped).cloned());
         let next_peers = (!self.peers.is_for(&revisions)).then(|| Peers::of(state, revisions));
@@ -182,16 +190,18 @@ impl Task<'_> {
     }
 }
 
-/// Returns the plan of the selected revision, with all networks of a skipped one that `host` can route. Other nodes
+/// Returns the plan of the selected revision, with all networks of a skipped one that the host can route. Other nodes
 /// carry the tunnels of that one, and their packets must not leave this node in cleartext.
-fn plan(selection: &Selection, state: &State, host: &Host) -> RoutePlan {
-    let mut plan = RoutePlan::with_learned(&selection.gateway, state.learned(), host);
-    if let Some(skipped) = &selection.skipped {
-        let members = conflicts::members(state);
-        let routable = |network| conflicts::is_routable(network, host, &members);
-        plan.add_networks_of(RoutePlan::with_learned(skipped, state.learned(), host), routable);
-    }
-    plan
+fn plan(selection: &Selection, state: &State) -> Option<RoutePlan> {
+    let host = &selection.host;
+    let plan_of = |gateway: &Gateway| RoutePlan::with_learned(gateway, state.learned(), host);
+    let selected = (selection.gateway.revision > 0).then(|| plan_of(&selection.gateway));
+    let Some(mut skipped) = selection.skipped.as_deref().map(plan_of) else { return selected };
+    let members = conflicts::members(state);
+    skipped.retain(|network| conflicts::is_routable(network, host, &members));
+    let Some(mut plan) = selected else { return Some(skipped) };
+    plan.add_networks_of(skipped);
+    Some(plan)
 }
 
 fn prefixes(state: &State) -> Vec<(ChildName, Vec<Network>)> {

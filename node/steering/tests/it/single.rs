@@ -361,16 +361,6 @@ fn unsuitable_host_is_reported_with_fix_and_left_unchanged() {
         run("ip address replace 2001:db8:2::11/64 dev in0 nodad");
 
         let (_steering, mut routes) = Steering::up(config()).await.unwrap();
-        for (wide, expected) in [
-            ("0.0.0.0/0", "is a default route"),
-            ("::/0", "is a default route"),
-            ("192.0.2.0/24", "contains 192.0.2."),
-            ("10.10.0.0/25", "contains 10.10.0."),
-        ] {
-            let error = routes.set(&[network("10.99.0.0/16"), network(wide)]).await.unwrap_err();
-            assert!(error.to_string().contains(expected), "{error}");
-            assert_eq!(route_counts().await, (0, 0), "{wide}: all or nothing");
-        }
         // These overlap the link's subnet without cutting off any of the node's addresses.
         routes.set(&[network("10.10.0.128/25"), network("10.0.0.0/8")]).await.unwrap();
         run(&format!("sysctl -qw net.ipv6.conf.{TUN}.disable_ipv6=1"));

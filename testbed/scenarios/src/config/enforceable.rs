@@ -120,9 +120,20 @@ fn last_enforceable(env: &TestEnv) -> Result {
     fixture.cluster.any()?.apply(&(skipped + "[pools.later]\naddresses = '172.16.8.0/24'\n"))?;
     fixture.cluster.restart(third)?;
     reports(&fixture, "config-unusable", "10.99.200.1")?;
-    // The node blocks the new network, and still those of its previous process.
-    let blocked = || fixture.cluster.machine(third).ip("route show type blackhole");
-    eventually(TIMEOUT, || expect_text(&blocked()?, &["172.16.8.0/24", POOL]))?;
+    let routes = || fixture.cluster.machine(third).ip("route show table all dev pontoon0");
+    eventually(TIMEOUT, || expect_text(&routes()?, &["172.16.8.0/24", "198.51.100.53 table 214"]))?;
+    // A family that is no longer forwarded stays blocked.
+    let disable_ipv6 =
+        |value| fixture.cluster.machine(third).sysctl("net.ipv6.conf.pontoon0.disable_ipv6", value);
+    let before = fixture.cluster.node(third).health_text("config-unusable")?;
+    disable_ipv6("1")?;
+    wait_until!(
+        TIMEOUT,
+        fixture.cluster.node(third).health_text("config-unusable")? != before,
+        "still {before}"
+    )?;
+    expect_text(&fixture.cluster.machine(third).ip("-6 route show type blackhole")?, &[POOL6])?;
+    disable_ipv6("0")?;
     let elsewhere = |it: &Placement| it.owner.is_some_and(|owner| owner != third);
     wait_until!(TIMEOUT, fixture.cluster.placement()?.iter().all(elsewhere), "{third} keeps segments")?;
     fixture.ping()?;
