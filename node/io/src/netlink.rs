@@ -126,9 +126,14 @@ impl Netlink {
 
     /// Returns the MTU in bytes of the device with this index.
     pub async fn mtu(&self, link: u32) -> Result<u32, NetlinkError> {
+        Ok(self.link_at(link).await?.map_or(0, |link| link.mtu))
+    }
+
+    /// Looks up a device by its index.
+    pub async fn link_at(&self, link: u32) -> Result<Option<Link>, NetlinkError> {
         let found = self.handle.link().dump().match_ifindex(link).execute().try_next().await;
         let found = found.map_err(|error| request_error(format!("look up device {link}"), error))?;
-        Ok(found.map_or(0, |message| read_link(message).mtu))
+        Ok(found.map(read_link))
     }
 
     /// Sets the MTU in bytes and brings the device up.

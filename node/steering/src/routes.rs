@@ -62,6 +62,8 @@ pub struct RouteManager {
     /// A write of that file that has not ended.
     saving: Option<JoinHandle<io::Result<SavedGuard>>>,
     networks: Vec<Network>,
+    /// Whether they or a default route include IPv4, and IPv6.
+    families: [bool; 2],
     source: Source,
     plan: RoutePlan,
     /// The `advertise` addresses of the members.
@@ -110,6 +112,7 @@ impl RouteManager {
             saved: None,
             saving: None,
             networks: Vec::new(),
+            families: [false; 2],
             source: Source::Unknown,
             plan: RoutePlan::default(),
             members: Vec::new(),
@@ -136,14 +139,25 @@ impl RouteManager {
     /// is not an error here: the reconciler retries and reports it. After an error the previous networks stay in
     /// effect.
     pub async fn set(&mut self, networks: &[Network]) -> Result<(), SteeringError> {
+        let families = self.families_of(networks);
         let all = networks.iter().copied().chain(default_route::networks(&self.plan.default_sources));
-        sysctl::prepare_forwarding(&self.config, all.map(|network| network.address))?;
+        let prepared = sysctl::prepare_forwarding(&self.config, all.map(|network| network.address));
+        // If a family in use is no longer forwarded, the reconciler reports that, and the other family still works.
+        if families.iter().zip(self.families).any(|(is_wanted, is_used)| *is_wanted && !is_used) {
+            prepared?;
+        }
         let outcome = self.install(networks, true).await?;
         if let (Some(_), Some(error)) = (outcome.guard, outcome.errors.into_iter().next()) {
             return Err(error.into());
         }
         (self.networks, self.source) = (networks.to_vec(), Source::Configured);
+        self.families = families;
         Ok(())
+    }
+
+    fn families_of(&self, networks: &[Network]) -> [bool; 2] {
+        let all = || networks.iter().copied().chain(default_route::networks(&self.plan.default_sources));
+        [false, true].map(|ipv6| all().any(|network| network.address.is_ipv6() == ipv6))
     }
 
     /// Like `set`, for the networks of a plan, with their sources and the bypass that it needs, and like `set_peers`.
@@ -159,10 +173,10 @@ impl RouteManager {
         self.set(&networks).await.inspect_err(|_| (self.plan, self.members, self.peers) = previous)
     }
 
-    /// Returns the networks and default routes that are blocked, by this process or an earlier one.
-    pub async fn blocked(&mut self) -> Result<Vec<Network>, NetlinkError> {
+    /// Returns whether this process or an earlier one has blocked IPv4 networks, and IPv6 networks.
+    pub async fn families(&mut self) -> Result<[bool; 2], NetlinkError> {
         self.inherit().await?;
-        Ok(self.networks.iter().copied().chain(default_route::networks(&self.plan.default_sources)).collect())
+        Ok(self.families)
     }
 
     /// Replaces the members and the routed outer addresses of peers. The reconciler retries and reports what fails.
@@ -250,6 +264,7 @@ impl RouteManager {
             self.plan.default_sources =
                 self.saved.as_ref().map(|saved| saved.policy.default_sources.clone()).unwrap_or_default();
             (self.networks, self.source) = (self.inherited().await?, Source::Inherited);
+            self.families = self.families_of(&self.networks);
         }
         Ok(())
     }

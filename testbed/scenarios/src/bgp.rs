@@ -90,7 +90,11 @@ fn routes(env: &TestEnv) -> Result {
     cloud.cluster.node(third).wait_health("dynamic-routes", Some("not used on this node"), TIMEOUT)?;
     wait_eq(TIMEOUT, "a route within a connected network", String::new(), route)?;
     on_third("del", "10.40.1.1/16")?;
-    eventually(TIMEOUT, || expect_text(&route()?, &["pontoon0"]))?;
+    cloud
+        .cluster
+        .machine(third)
+        .ip_all(&["link add unused type veth", "address add 10.40.1.1/16 dev unused"])?;
+    eventually(TIMEOUT, || expect_text(&route()?, &["pontoon0"])).context("beside a device that is down")?;
     cloud.birdc("router", "disable extra")?;
     wait_published(&cloud, PREFIXES)?;
 

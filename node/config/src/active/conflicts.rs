@@ -159,7 +159,7 @@ fn conflict(routed: &Routed, host: &Host, members: &[Advertised]) -> Option<(boo
     if network.prefix == 0 && !routed.is_scoped {
         return Some((true, "would replace the default route".to_owned()));
     }
-    if let Some(why) = host.no_forwarding(network.address) {
+    if let Some(why) = if network.address.is_ipv4() { &host.no_ipv4 } else { &host.no_ipv6 } {
         return Some((true, format!("cannot be forwarded: {why}")));
     }
     if network.prefix == 0 {
@@ -258,10 +258,8 @@ mod tests {
             outside: on_link(&["192.0.2.1/24", "203.0.113.1/32"]),
             inside: on_link(&["10.10.0.1/24"]),
             connected: on_link(&["192.0.2.11/24", "10.10.0.11/24", "172.16.0.11/24"]),
-            no_ipv4: None,
-            is_own: false,
-            has_hook: false,
             no_ipv6: Some("net.ipv6.conf.all.forwarding = 0".into()),
+            ..Host::default()
         };
         let members =
             [("b", "172.16.0.200"), ("c", "198.18.0.3")].map(|(name, ip)| (name.into(), ip.parse().unwrap()));

@@ -29,6 +29,9 @@ pub struct Host {
     pub inside: Vec<OnLink>,
     /// The addresses of all devices, except host addresses (/32, /128) and the link addresses of children.
     pub connected: Vec<OnLink>,
+    /// Those of `connected` whose device is down, so that the kernel has no route to their networks.
+    #[serde(skip)]
+    pub down: Vec<OnLink>,
     /// Why IPv4 packets are not forwarded, if they are not.
     pub no_ipv4: Option<String>,
     pub no_ipv6: Option<String>,
@@ -39,12 +42,20 @@ impl Host {
     pub async fn read(config: &NodeConfig) -> Result<Host, NetlinkError> {
         let Some(config) = &config.interfaces else { return Ok(Host::default()) };
         let service = |link: &Link| link.addresses.iter().map(|it| (it.ip, it.prefix)).collect();
-        let addresses = Netlink::open()?
-            .addresses_without_links(&config.tun)
-            .await?
-            .into_iter()
-            .map(|own| (own.ip, own.prefix));
-        let mut connected: Vec<OnLink> = addresses.filter(|own| !is_host_address(own)).collect();
+        let netlink = Netlink::open()?;
+        let (mut connected, mut down) = (Vec::new(), Vec::new());
+        for own in netlink.addresses_without_links(&config.tun).await? {
+            let on_link = (own.ip, own.prefix);
+            if is_host_address(&on_link) {
+                continue;
+            }
+            connected.push(on_link);
+            // The kernel removes the IPv6 addresses of a device that goes down.
+            if own.ip.is_ipv4() && netlink.link_at(own.link).await.is_ok_and(|it| it.is_some_and(|it| !it.up))
+            {
+                down.push(on_link);
+            }
+        }
         connected.sort_unstable();
         let forwarding = |device: &String| setting_is(["ipv4", device, "forwarding"], "0");
         let no_ipv6 = match setting(["ipv6", "all", "forwarding"]) {
@@ -59,20 +70,17 @@ impl Host {
             has_hook: config.outside.hook.is_some(),
             inside: service(&config.inside),
             connected,
+            down,
             no_ipv4: forwarding(&config.inside.device).or_else(|| forwarding(&config.tun)),
             no_ipv6,
         })
     }
 
-    /// Returns whether `network` lies within the network of a device or of a service address.
+    /// Returns whether `network` lies within the network of a device that is up, or of a service address.
     pub fn is_connected(&self, network: &Network) -> bool {
-        let mut own = self.outside.iter().chain(&self.inside).chain(&self.connected);
+        let up = self.connected.iter().filter(|own| !self.down.contains(own));
+        let mut own = self.outside.iter().chain(&self.inside).chain(up);
         own.any(|&(ip, prefix)| prefix <= network.prefix && masked(ip, prefix).overlaps(network))
-    }
-
-    /// Returns why packets of the family of `ip` are not forwarded, if they are not.
-    pub fn no_forwarding(&self, ip: IpAddr) -> Option<&str> {
-        if ip.is_ipv4() { self.no_ipv4.as_deref() } else { self.no_ipv6.as_deref() }
     }
 }
 

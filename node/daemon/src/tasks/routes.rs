@@ -10,6 +10,7 @@
 use std::net::IpAddr;
 
 use ipsec::policy::{Gateway, Network};
+use node_config::active::host::Host;
 use node_config::active::{Selection, conflicts};
 use node_observe::HealthCode;
 use node_steering::{RouteManager, RoutePlan, SteeringError};
@@ -161,14 +162,15 @@ impl Task<'_> {
     /// Gives the kernel the plan for the selection, and puts the selected revision in force.
     async fn route(&mut self, state: &State) -> Result<(), SteeringError> {
         let (gateway, selected) = (&self.context.gateway, self.selection.gateway.clone());
-        let Some(plan) = plan(&self.selection, state) else { return Ok(()) };
         let mut routes = self.routes.lock().await;
-        // No plan has the networks of a family that is not forwarded. Forwarding can start at any time, so a node that
-        // has no revision to serve leaves them blocked.
-        let is_unforwarded = |network: &Network| self.selection.host.no_forwarding(network.address).is_some();
-        if selected.revision == 0 && routes.blocked().await?.iter().any(is_unforwarded) {
-            return Ok(());
+        let mut host = Host::clone(&self.selection.host);
+        // Forwarding can start at any time, so a node that has no revision to serve keeps its families blocked.
+        if selected.revision == 0 {
+            let [has_ipv4, has_ipv6] = routes.families().await?;
+            host.no_ipv4.take_if(|_| has_ipv4);
+            host.no_ipv6.take_if(|_| has_ipv6);
         }
+        let Some(plan) = plan(&self.selection, state, &host) else { return Ok(()) };
         let revisions = Vec::from_iter([&selected].into_iter().chain(&self.selection.skipped).cloned());
         let next_peers = (!self.peers.is_for(&revisions)).then(|| Peers::of(state, revisions));
         if next_peers.is_none() && *routes.plan() == plan {
@@ -190,10 +192,9 @@ impl Task<'_> {
     }
 }
 
-/// Returns the plan of the selected revision, with all networks of a skipped one that the host can route. Other nodes
+/// Returns the plan of the selected revision, with all networks of a skipped one that `host` can route. Other nodes
 /// carry the tunnels of that one, and their packets must not leave this node in cleartext.
-fn plan(selection: &Selection, state: &State) -> Option<RoutePlan> {
-    let host = &selection.host;
+fn plan(selection: &Selection, state: &State, host: &Host) -> Option<RoutePlan> {
     let plan_of = |gateway: &Gateway| RoutePlan::with_learned(gateway, state.learned(), host);
     let selected = (selection.gateway.revision > 0).then(|| plan_of(&selection.gateway));
     let Some(mut skipped) = selection.skipped.as_deref().map(plan_of) else { return selected };

@@ -366,6 +366,13 @@ fn unsuitable_host_is_reported_with_fix_and_left_unchanged() {
         run(&format!("sysctl -qw net.ipv6.conf.{TUN}.disable_ipv6=1"));
         let error = routes.set(&[network("2001:db8:99::/64")]).await.unwrap_err();
         assert!(error.to_string().contains("disable_ipv6"), "{error}");
+
+        // Disabling a family that is in use holds up no route of the other.
+        run(&format!("sysctl -qw net.ipv6.conf.{TUN}.disable_ipv6=0"));
+        routes.set(&[network("2001:db8:99::/64"), network("10.98.0.0/16")]).await.unwrap();
+        run(&format!("sysctl -qw net.ipv6.conf.{TUN}.disable_ipv6=1"));
+        routes.set(&[network("2001:db8:99::/64"), network("10.99.0.0/16")]).await.unwrap();
+        assert_eq!(device_towards("10.99.0.1").as_deref(), Some(TUN));
     });
 }
 

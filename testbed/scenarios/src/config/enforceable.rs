@@ -133,6 +133,11 @@ fn last_enforceable(env: &TestEnv) -> Result {
         "still {before}"
     )?;
     expect_text(&fixture.cluster.machine(third).ip("-6 route show type blackhole")?, &[POOL6])?;
+    // The routes of the other family still change.
+    fixture.cluster.machine(third).ip(&format!("address del 172.16.7.1/24 dev {LINK_DEVICE}"))?;
+    eventually(TIMEOUT, || expect_text(&routes()?, &["172.16.7.0/24"])).context("without IPv6")?;
+    fixture.cluster.machine(third).address(LINK_DEVICE, "172.16.7.1/24")?;
+    wait_until!(TIMEOUT, !routes()?.contains("172.16.7.0/24"), "a conflicting network stays routed")?;
     disable_ipv6("0")?;
     let elsewhere = |it: &Placement| it.owner.is_some_and(|owner| owner != third);
     wait_until!(TIMEOUT, fixture.cluster.placement()?.iter().all(elsewhere), "{third} keeps segments")?;
