@@ -140,11 +140,15 @@ impl RouteManager {
     /// effect.
     pub async fn set(&mut self, networks: &[Network]) -> Result<(), SteeringError> {
         let families = self.families_of(networks);
-        let all = networks.iter().copied().chain(default_route::networks(&self.plan.default_sources));
-        let prepared = sysctl::prepare_forwarding(&self.config, all.map(|network| network.address));
-        // If a family in use is no longer forwarded, the reconciler reports that, and the other family still works.
-        if families.iter().zip(self.families).any(|(is_wanted, is_used)| *is_wanted && !is_used) {
-            prepared?;
+        let has_new_family =
+            families.iter().zip(self.families).any(|(is_wanted, is_used)| *is_wanted && !is_used);
+        // The reconciler reports a family that is in use and not forwarded. The other one still works.
+        if has_new_family || self.source != Source::Configured {
+            let all = networks.iter().copied().chain(default_route::networks(&self.plan.default_sources));
+            let prepared = sysctl::prepare_forwarding(&self.config, all.map(|network| network.address));
+            if has_new_family {
+                prepared?;
+            }
         }
         let outcome = self.install(networks, true).await?;
         if let (Some(_), Some(error)) = (outcome.guard, outcome.errors.into_iter().next()) {

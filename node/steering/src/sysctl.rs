@@ -182,31 +182,38 @@ impl Sysctl {
 
     /// Returns `None` if the setting is suitable. A device that does not exist yet will inherit `default`.
     pub(super) fn advice(&self, read: Read<'_>) -> Option<SysctlAdvice> {
-        let (found, key) = self.unsuitable(read)?;
-        let fix = format!("sysctl -w {key}={}", self.rule.accepted[0]);
+        let (found, keys) = self.unsuitable(read)?;
+        // The TUN's own key disappears if the daemon exits, which `-e` tolerates.
+        let mut fix = if keys.len() > 1 { "sysctl -ew" } else { "sysctl -w" }.to_owned();
+        fix.extend(keys.iter().map(|key| format!(" {key}={}", self.rule.accepted[0])));
         Some(SysctlAdvice { key: self.key(), found, why: self.rule.why, fix })
     }
 
-    /// Follows the advice, if there is any. Returns the change as `key=value`.
+    /// Follows the advice, if there is any. Returns the changes as `key=value`.
     pub(super) fn correct(&self) -> Option<Result<String, String>> {
-        let ((_, key), value) = (self.unsuitable(&read)?, self.rule.accepted[0].to_string());
-        let written = fs::write(path(&key), &value).map_err(|error| format!("cannot set {key}: {error}"));
-        Some(written.map(|()| format!("{key}={value}")))
+        let ((_, keys), value) = (self.unsuitable(&read)?, self.rule.accepted[0].to_string());
+        let write = |key: &String| {
+            fs::write(path(key), &value).map_err(|error| format!("cannot set {key}: {error}"))?;
+            Ok(format!("{key}={value}"))
+        };
+        Some(keys.iter().map(write).collect::<Result<Vec<_>, _>>().map(|changes| changes.join(" ")))
     }
 
-    /// Returns the value in effect and the key to change, unless the value is suitable.
-    fn unsuitable(&self, read: Read<'_>) -> Option<(u32, String)> {
+    /// Returns the value in effect and the keys to change, unless the value is suitable.
+    fn unsuitable(&self, read: Read<'_>) -> Option<(u32, Vec<String>)> {
         let Rule { family, name, max_with_all, accepted, .. } = *self.rule;
         let own = read(&self.key()).or_else(|| read(&self.key_of("default")));
         let all = if max_with_all { read(&self.key_of("all")) } else { None };
         let found = own.max(all).filter(|found| !accepted.contains(found))?;
-        let key = match (family, name) {
-            ("ipv4", "forwarding") => "net.ipv4.ip_forward".to_owned(),
-            (_, "disable_ipv6") => self.key_of("default"),
-            _ if all > Some(accepted[0]) => self.key_of("all"),
-            _ => self.key(),
+        let keys = match (family, name) {
+            ("ipv4", "forwarding") => vec!["net.ipv4.ip_forward".to_owned()],
+            // Each start creates the TUN anew.
+            (_, "disable_ipv6") if read(&self.key()).is_some() => vec![self.key_of("default"), self.key()],
+            (_, "disable_ipv6") => vec![self.key_of("default")],
+            _ if all > Some(accepted[0]) => vec![self.key_of("all")],
+            _ => vec![self.key()],
         };
-        Some((found, key))
+        Some((found, keys))
     }
 
     /// Returns an error if the setting is unsuitable and prevents the node from working.

@@ -76,11 +76,15 @@ impl Host {
         })
     }
 
-    /// Returns whether `network` lies within the network of a device that is up, or of a service address.
-    pub fn is_connected(&self, network: &Network) -> bool {
+    /// Returns the networks of the service addresses and of the devices that are up.
+    pub fn networks(&self) -> impl Iterator<Item = Network> {
         let up = self.connected.iter().filter(|own| !self.down.contains(own));
-        let mut own = self.outside.iter().chain(&self.inside).chain(up);
-        own.any(|&(ip, prefix)| prefix <= network.prefix && masked(ip, prefix).overlaps(network))
+        self.outside.iter().chain(&self.inside).chain(up).map(|&(ip, prefix)| masked(ip, prefix))
+    }
+
+    /// Returns whether `network` lies within one of `networks`.
+    pub fn is_connected(&self, network: &Network) -> bool {
+        self.networks().any(|own| own.prefix <= network.prefix && own.overlaps(network))
     }
 }
 

@@ -257,16 +257,17 @@ impl Task<'_> {
         let up = duties.children.iter().filter(|(_, (_, is_up))| *is_up);
         let links: Vec<Link> = up.filter_map(|(name, _)| Some(self.links.get(name)?.0)).collect();
         self.learners.retain(|ip, _| links.iter().any(|link| link.remote == *ip));
-        tables.hold(&links, &mut self.held, |link| drop(self.learners.remove(&link.remote))).await?;
+        let mut errors =
+            tables.hold(&links, &mut self.held, |link| drop(self.learners.remove(&link.remote))).await?;
 
         let may_add = self.routed.borrow_and_update().has_prefixes_of(state);
-        tables
-            .publish(self.gateway.publish_table.filter(|_| duties.publishes), &self.published, may_add)
-            .await?;
+        let table = self.gateway.publish_table.filter(|_| duties.publishes);
+        errors.extend(tables.publish(table, &self.published, may_add).await);
 
         let host = self.context.gateway.inspect_host().await;
         let exclusions = Exclusions::new(&self.gateway, &host, &member_addresses(state));
         let (proposals, mut problems) = self.learn(state, duties, &mut tables, &exclusions);
+        problems.extend(errors.into_iter().next().map(|error| SteeringError::from(error).to_string()));
         problems.extend(unrouted(state, &host));
         problems.extend(inseparable(state));
         Ok((proposals, problems))

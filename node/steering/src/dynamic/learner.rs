@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use ipsec::policy::{Gateway, Link, Network, Selector};
 use node_config::active::host::Host;
-use node_config::networks::{masked, network};
+use node_config::networks::network;
 use raft_state::Prefixes;
 
 use crate::ranges::{Ranges, host};
@@ -32,11 +32,10 @@ pub struct Exclusions {
 impl Exclusions {
     /// `members` are the `advertise` addresses.
     pub fn new(gateway: &Gateway, machine: &Host, members: &[IpAddr]) -> Exclusions {
-        let connected = machine.outside.iter().chain(&machine.inside).chain(&machine.connected);
         let pools = gateway.pools.iter().flat_map(|pool| &pool.addresses).copied();
         let links = gateway.links().map(|(.., link)| link.network);
         let mut own = Vec::from_iter(members.iter().map(|&ip| (host(ip), "contains a member's address")));
-        own.extend(connected.map(|&(ip, prefix)| (masked(ip, prefix), "overlaps a connected network")));
+        own.extend(machine.networks().map(|network| (network, "overlaps a connected network")));
         own.extend(pools.chain(links).map(|network| (network, "overlaps a pool or a link")));
         Exclusions {
             reserved: Ranges::of(RESERVED.map(|text| network(text).expect("a valid constant"))),
@@ -132,6 +131,8 @@ fn announced(known: &Prefixes) -> impl Iterator<Item = Network> {
 
 #[cfg(test)]
 mod tests {
+    use node_config::networks::masked;
+
     use super::*;
 
     fn prefixes(digits: &str) -> BTreeSet<Network> {
@@ -162,7 +163,9 @@ mod tests {
     #[test]
     fn routes_are_confined() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        let machine = Host { inside: vec![(ip("10.10.0.1"), 24)], ..Host::default() };
+        let down = vec![(ip("10.20.0.1"), 16)];
+        let machine =
+            Host { inside: vec![(ip("10.10.0.1"), 24)], connected: down.clone(), down, ..Host::default() };
         let exclusions = Exclusions::new(&Gateway::default(), &machine, &[ip("10.30.0.7")]);
         let local = ip("169.254.10.2");
         let remote = ip("169.254.10.1");

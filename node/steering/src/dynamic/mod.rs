@@ -61,7 +61,8 @@ impl KernelTables {
     }
 
     /// Gives the TUN the local addresses of `links`, and removes the others of `held`, which lists the addresses from one
-    /// call to the next. Calls `on_missing` for each link whose address it has to add.
+    /// call to the next. Calls `on_missing` for each link whose address it has to add. Continues after a change that
+    /// fails, and returns the errors.
     ///
     /// An address with a remote one outside its subnet is added with that as its peer. Several links can then share it,
     /// and a routing daemon has a neighbour only on the node that owns the neighbour's tunnel.
@@ -70,47 +71,55 @@ impl KernelTables {
         links: &[Link],
         held: &mut BTreeSet<Address>,
         mut on_missing: impl FnMut(&Link),
-    ) -> Result<(), NetlinkError> {
+    ) -> Result<Vec<NetlinkError>, NetlinkError> {
         let address = |link: &Link| match link.distant_peer() {
             None => Address { prefix: link.network.prefix, ..Address::host(self.tun, link.local) },
             peer => Address { peer, ..Address::host(self.tun, link.local) },
         };
         let wanted: BTreeSet<Address> = links.iter().map(address).collect();
-        for &address in held.difference(&wanted) {
-            self.netlink.remove_address(address).await?;
-            tracing::info!(ip = %address.ip, "link address removed");
+        let mut errors = Vec::new();
+        for &address in std::mem::replace(held, wanted.clone()).difference(&wanted) {
+            match self.netlink.remove_address(address).await {
+                Ok(()) => tracing::info!(ip = %address.ip, "link address removed"),
+                Err(error) => {
+                    errors.push(error);
+                    held.insert(address);
+                }
+            }
         }
-        *held = wanted;
         let found = self.netlink.addresses().await?;
         for link in links {
             if !found.iter().any(|it| Address { tentative: false, ..*it } == address(link)) {
                 on_missing(link);
-                self.netlink.add_address(address(link)).await?;
-                tracing::info!(ip = %link.local, "link address added");
+                match self.netlink.add_address(address(link)).await {
+                    Ok(()) => tracing::info!(ip = %link.local, "link address added"),
+                    Err(error) => errors.push(error),
+                }
             }
         }
-        Ok(())
+        Ok(errors)
     }
 
     /// Makes the published routes equal to the networks of `published` in `table`, or removes all if there is no table.
-    /// Without `may_add`, it only removes routes.
+    /// Without `may_add`, it only removes routes. Continues after a change that fails, and returns the errors.
     pub async fn publish(
         &self,
         table: Option<u8>,
         published: &Published,
         may_add: bool,
-    ) -> Result<(), NetlinkError> {
+    ) -> Vec<NetlinkError> {
         let route = |to| {
             let route = Route { to, via: Via::Link(self.tun), metric: METRIC_PUBLISHED };
             Some(TableRoute { table: table?, route, router: None })
         };
         let wanted: BTreeSet<TableRoute> = published.networks().filter_map(route).collect();
+        let mut errors = Vec::new();
         for route in self.published.difference(&wanted) {
-            self.netlink.remove_table_route(*route).await?;
+            errors.extend(self.netlink.remove_table_route(*route).await.err());
         }
         for route in wanted.difference(&self.published).filter(|_| may_add) {
-            self.netlink.put_table_route(*route).await?;
+            errors.extend(self.netlink.put_table_route(*route).await.err());
         }
-        Ok(())
+        errors
     }
 }

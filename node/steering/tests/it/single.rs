@@ -368,11 +368,21 @@ fn unsuitable_host_is_reported_with_fix_and_left_unchanged() {
         assert!(error.to_string().contains("disable_ipv6"), "{error}");
 
         // Disabling a family that is in use holds up no route of the other.
-        run(&format!("sysctl -qw net.ipv6.conf.{TUN}.disable_ipv6=0"));
+        run(&error.fix().unwrap());
         routes.set(&[network("2001:db8:99::/64"), network("10.98.0.0/16")]).await.unwrap();
         run(&format!("sysctl -qw net.ipv6.conf.{TUN}.disable_ipv6=1"));
         routes.set(&[network("2001:db8:99::/64"), network("10.99.0.0/16")]).await.unwrap();
         assert_eq!(device_towards("10.99.0.1").as_deref(), Some(TUN));
+        let links = [("fd00::/64", "fd00::2", "fd00::1"), ("169.254.1.0/30", "169.254.1.2", "169.254.1.1")]
+            .map(|(net, local, remote)| ipsec::policy::Link {
+                network: network(net),
+                local: local.parse().unwrap(),
+                remote: remote.parse().unwrap(),
+                learn: None,
+            });
+        let tables = node_steering::dynamic::KernelTables::read(TUN).await.unwrap();
+        assert_eq!(tables.hold(&links, &mut BTreeSet::new(), |_| {}).await.unwrap().len(), 1);
+        assert!(text("ip address show dev pontoon0").contains("169.254.1.2/30"));
     });
 }
 
@@ -393,6 +403,9 @@ fn ipv6_forwarding_starts_with_the_first_ipv6_network_and_keeps_router_advertise
         assert_eq!(settings(), ["0", "1", "0", "1"]);
         routes.set(&[network("2001:db8:99::/64")]).await.unwrap();
         assert_eq!(settings(), ["1", "2", "0", "1"]);
+        run("sysctl -qw net.ipv6.conf.all.forwarding=0");
+        routes.set(&[network("2001:db8:98::/64")]).await.unwrap();
+        assert_eq!(settings()[0], "0", "the administrator's change stays");
     });
 }
 
