@@ -26,6 +26,8 @@ pub struct RoutePlan {
     /// The sources whose packets belong into a tunnel if they go to the outer address of a connected peer, or to a lease
     /// outside all pool networks.
     pub(super) peer_sources: BTreeSet<Network>,
+    /// Whether IPv6 packets of such peers go beyond this node's own addresses.
+    pub(super) forwards_ipv6_for_peers: bool,
     /// The sources whose forwarded packets take a default route into a tunnel.
     pub(super) default_sources: Ranges,
     /// The hosts in `remote.address`, if there is a default route.
@@ -67,6 +69,8 @@ impl RoutePlan {
                 }
                 if routes_peers && child.has_dynamic_remote() || gateway.has_unbounded_pool(connection) {
                     local.iter().for_each(|selector| sources.insert(selector.start, selector.end));
+                    plan.forwards_ipv6_for_peers |=
+                        child.mapped_local(&[]).iter().any(|it| it.start.is_ipv6());
                 }
             }
         }
@@ -115,6 +119,7 @@ impl RoutePlan {
             // These concern the tunnels that this node can serve.
             pools: _,
             served: _,
+            forwards_ipv6_for_peers: _,
             forged_source: _,
             link_addresses: _,
         } = other;

@@ -64,6 +64,8 @@ pub struct RouteManager {
     networks: Vec<Network>,
     /// Whether they or a default route include IPv4, and IPv6.
     families: [bool; 2],
+    /// This process has tried to turn on IPv6 forwarding for a connected peer.
+    has_prepared_for_peers: bool,
     source: Source,
     plan: RoutePlan,
     /// The `advertise` addresses of the members.
@@ -113,6 +115,7 @@ impl RouteManager {
             saving: None,
             networks: Vec::new(),
             families: [false; 2],
+            has_prepared_for_peers: false,
             source: Source::Unknown,
             plan: RoutePlan::default(),
             members: Vec::new(),
@@ -174,7 +177,9 @@ impl RouteManager {
         let networks = plan.networks();
         let previous =
             (replace(&mut self.plan, plan), replace(&mut self.members, members), self.peers.replace(peers));
-        self.set(&networks).await.inspect_err(|_| (self.plan, self.members, self.peers) = previous)
+        self.set(&networks).await.inspect_err(|_| (self.plan, self.members, self.peers) = previous)?;
+        self.prepare_for_peers();
+        Ok(())
     }
 
     /// Returns whether this process or an earlier one has blocked IPv4 networks, and IPv6 networks.
@@ -189,6 +194,21 @@ impl RouteManager {
         if !is_same && self.source == Source::Configured {
             (self.members, self.peers) = (members, Some(peers));
             let _ = self.repair().await;
+            self.prepare_for_peers();
+        }
+    }
+
+    /// Turns on IPv6 forwarding for the first peer that needs it without a routed network. A failure does not impair the
+    /// node, because any client could then cause that on all nodes.
+    fn prepare_for_peers(&mut self) {
+        let peer = self.peers.iter().flatten().next_back().filter(|peer| peer.is_ipv6());
+        if let Some(&peer) = peer
+            && self.plan.forwards_ipv6_for_peers
+            && !self.families[1]
+            && !replace(&mut self.has_prepared_for_peers, true)
+            && let Err(error) = sysctl::prepare_forwarding(&self.config, [peer].into_iter())
+        {
+            tracing::warn!(%error, "the packets of IPv6 peers are not forwarded");
         }
     }
 

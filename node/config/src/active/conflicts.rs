@@ -57,7 +57,8 @@ pub fn conflicts(gateway: &Gateway, host: &Host, members: &[Advertised]) -> Vec<
             text: format!("{}: {} {problem}", routed.key, routed.network),
         }));
     }
-    found.extend(snat_conflicts(gateway, host).into_iter().map(|text| Conflict { fatal: false, text }));
+    let others = [snat_conflicts(gateway, host), unforwarded_peers(gateway, host)].concat();
+    found.extend(others.into_iter().map(|text| Conflict { fatal: false, text }));
     for connection in &gateway.connections {
         let own = &connection.criteria.local_addresses;
         if host.is_own && !own.is_empty() {
@@ -99,6 +100,26 @@ pub fn conflicts(gateway: &Gateway, host: &Host, members: &[Advertised]) -> Vec<
 pub fn is_routable(network: Network, host: &Host, members: &[Advertised]) -> bool {
     let routed = Routed { network, key: String::new(), local_ts: Arc::default(), is_scoped: true };
     conflict(&routed, host, members).is_none_or(|(fatal, _)| !fatal)
+}
+
+/// Describes the children that forward packets for a peer's outer address in a family that the host does not forward.
+fn unforwarded_peers(gateway: &Gateway, host: &Host) -> Vec<String> {
+    let mut found = Vec::new();
+    for (is_ipv4, why) in [(true, &host.no_ipv4), (false, &host.no_ipv6)] {
+        let is_dialled = host.outside.iter().any(|(ip, _)| ip.is_ipv4() == is_ipv4);
+        let Some(why) = why.as_ref().filter(|_| is_dialled) else { continue };
+        for connection in gateway.connections.iter().filter(|it| it.routes_unknown_peers(gateway.dialect)) {
+            for child in connection.children.iter().filter(|child| child.has_dynamic_remote()) {
+                if child.mapped_local(&[]).iter().any(|local| local.start.is_ipv4() == is_ipv4) {
+                    let (connection, child) = (&connection.name, &child.name);
+                    found.push(format!(
+                        "connections.{connection}.children.{child}.local_ts: cannot be forwarded: {why}"
+                    ));
+                }
+            }
+        }
+    }
+    found
 }
 
 fn snat_conflicts(gateway: &Gateway, host: &Host) -> Vec<String> {
@@ -210,8 +231,11 @@ fn routed(gateway: &Gateway) -> Vec<Routed> {
     }
     for connection in &gateway.connections {
         for child in &connection.children {
-            let key = match child.routing.routes {
+            let key = match &child.routing.routes {
                 _ if !child.mapping.remote().entries().is_empty() => "remote_map",
+                Some(routes) if child.link.as_ref().is_some_and(|link| is_only(routes, link.remote)) => {
+                    "link"
+                }
                 Some(_) => "routes",
                 None => "remote_ts",
             };
@@ -231,6 +255,10 @@ fn routed(gateway: &Gateway) -> Vec<Routed> {
         all.extend(peer.into_iter().chain([link.network]).map(routed));
     }
     all
+}
+
+fn is_only(routes: &[Network], ip: IpAddr) -> bool {
+    routes.iter().all(|route| route.first() == ip && route.last() == ip)
 }
 
 fn prefixes(selector: &Selector) -> Vec<Network> {
@@ -283,6 +311,23 @@ mod tests {
                 ([found], Some((fatal, text))) if found.fatal == fatal && found.text.contains(text) => {}
                 (found, _) => panic!("{remote_ts}: {found:?}"),
             }
+        }
+    }
+
+    #[test]
+    fn peer_without_a_pool_needs_forwarding_of_its_outer_family() {
+        let [ipv4, ipv6] = ["192.0.2.1/24", "2001:db8::1/64"].map(|text| link_address(text).unwrap());
+        for (local_ts, outside, count) in
+            [("::/0", ipv6, 1), ("::/0", ipv4, 0), ("dynamic", ipv6, 0), ("10.0.0.0/8", ipv6, 0)]
+        {
+            let toml = format!(
+                "version = 1\n[connections.c]\nlocal = {{ id = 'gw', auth = 'psk' }}\nremote = {{ auth = 'psk' }}\n\
+                 children.net.local_ts = '{local_ts}'"
+            );
+            let source = GatewaySource { toml, ..GatewaySource::default() }.with_dialect(Dialect::LATEST);
+            let host = Host { outside: vec![outside], no_ipv6: Some(String::new()), ..Host::default() };
+            let found = conflicts(&compile_committed(&source, 1).unwrap().0, &host, &[]);
+            assert_eq!(Vec::from_iter(found.iter().map(|it| it.fatal)), vec![false; count], "{local_ts}");
         }
     }
 

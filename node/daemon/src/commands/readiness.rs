@@ -109,7 +109,7 @@ impl Daemon {
             return Ready::No("the configuration is not active yet".into());
         }
         if !self.steering_up() && !self.config.is_witness() {
-            return Ready::No("the service addresses are not up yet".into());
+            return Ready::No("the service addresses are not up, or the host cannot forward".into());
         }
         if let Some(reason) = self.observe.unready((!needs_leader).then_some(HealthCode::NoLeader)) {
             return Ready::No(reason);

@@ -66,6 +66,8 @@ impl KernelTables {
     ///
     /// An address with a remote one outside its subnet is added with that as its peer. Several links can then share it,
     /// and a routing daemon has a neighbour only on the node that owns the neighbour's tunnel.
+    ///
+    /// With the TUN's last IPv4 address, the kernel removes its IPv4 routes. The reconciler restores them.
     pub async fn hold(
         &self,
         links: &[Link],

@@ -410,6 +410,32 @@ fn ipv6_forwarding_starts_with_the_first_ipv6_network_and_keeps_router_advertise
 }
 
 #[test]
+fn ipv6_forwarding_starts_with_the_first_ipv6_peer_without_a_pool() {
+    in_test_env(async |_| {
+        let _tun = open_tun();
+        run("sysctl -qw net.ipv6.conf.all.forwarding=0");
+        let mut config = config();
+        config.inside.addresses.retain(|address| address.ip.is_ipv4());
+        let (_steering, mut routes) = Steering::up(config).await.unwrap();
+        for (local_ts, peer, expected) in [
+            ("dynamic", "2001:db8:1::50", "0"),
+            ("::/0", "203.0.113.7", "0"),
+            ("::/0", "2001:db8:1::50", "1"),
+        ] {
+            let toml = format!(
+                "version = 1\n[connections.c]\nlocal = {{ id = 'gw', auth = 'psk' }}\nremote = {{ auth = 'psk' }}\n\
+                 children.net.local_ts = '{local_ts}'"
+            );
+            let source = GatewaySource { toml, ..GatewaySource::default() }.with_dialect(Dialect::LATEST);
+            let plan = RoutePlan::of(&compile(&source, 1).unwrap());
+            routes.apply(plan, Vec::new(), BTreeSet::new()).await.unwrap();
+            routes.set_peers(Vec::new(), BTreeSet::from([peer.parse().unwrap()])).await;
+            assert_eq!(text("sysctl -n net.ipv6.conf.all.forwarding").trim(), expected, "{local_ts} {peer}");
+        }
+    });
+}
+
+#[test]
 fn outer_and_cluster_packets_bypass_the_routes() {
     in_test_env(async |_| {
         let _tun = open_tun();
