@@ -61,8 +61,7 @@ impl Reconciler {
         let mut report = ReconcileReport::default();
         // After a boot, all routes are missing.
         let is_first = self.tun.is_none();
-        let required =
-            sysctl::required(&self.config, routes.networks().into_iter().map(|network| network.address));
+        let required = sysctl::required(&self.config, routes.forwarded());
         for device in
             [&self.config.tun, &self.config.outside.device, &self.config.inside.device].map(String::clone)
         {

@@ -64,8 +64,8 @@ pub struct RouteManager {
     networks: Vec<Network>,
     /// Whether they or a default route include IPv4, and IPv6.
     families: [bool; 2],
-    /// This process has tried to turn on IPv6 forwarding for a connected peer.
-    has_prepared_for_peers: bool,
+    /// The first peer that needed IPv6 forwarding without a routed network, and whether that was on afterwards.
+    first_ipv6_peer: Option<(IpAddr, bool)>,
     source: Source,
     plan: RoutePlan,
     /// The `advertise` addresses of the members.
@@ -115,7 +115,7 @@ impl RouteManager {
             saving: None,
             networks: Vec::new(),
             families: [false; 2],
-            has_prepared_for_peers: false,
+            first_ipv6_peer: None,
             source: Source::Unknown,
             plan: RoutePlan::default(),
             members: Vec::new(),
@@ -202,14 +202,21 @@ impl RouteManager {
     /// node, because any client could then cause that on all nodes.
     fn prepare_for_peers(&mut self) {
         let peer = self.peers.iter().flatten().next_back().filter(|peer| peer.is_ipv6());
-        if let Some(&peer) = peer
-            && self.plan.forwards_ipv6_for_peers
-            && !self.families[1]
-            && !replace(&mut self.has_prepared_for_peers, true)
-            && let Err(error) = sysctl::prepare_forwarding(&self.config, [peer].into_iter())
-        {
-            tracing::warn!(%error, "the packets of IPv6 peers are not forwarded");
+        if !self.plan.forwards_ipv6_for_peers || self.families[1] {
+            self.first_ipv6_peer = None;
+        } else if let (Some(&peer), None) = (peer, self.first_ipv6_peer) {
+            let prepared = sysctl::prepare_forwarding(&self.config, [peer].into_iter());
+            if let Err(error) = &prepared {
+                tracing::warn!(%error, "the packets of IPv6 peers are not forwarded");
+            }
+            self.first_ipv6_peer = Some((peer, prepared.is_ok()));
         }
+    }
+
+    /// Returns addresses of the families that the host must keep forwarding.
+    pub(super) fn forwarded(&self) -> impl Iterator<Item = IpAddr> {
+        let peer = self.first_ipv6_peer.and_then(|(peer, is_forwarded)| is_forwarded.then_some(peer));
+        self.networks().into_iter().map(|network| network.address).chain(peer)
     }
 
     /// Returns the plan of the last successful `apply`.

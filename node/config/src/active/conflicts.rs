@@ -105,12 +105,14 @@ pub fn is_routable(network: Network, host: &Host, members: &[Advertised]) -> boo
 /// Describes the children that forward packets for a peer's outer address in a family that the host does not forward.
 fn unforwarded_peers(gateway: &Gateway, host: &Host) -> Vec<String> {
     let mut found = Vec::new();
+    let own = || host.outside.iter().chain(&host.inside).chain(&host.connected);
+    let is_own = |local: &Selector| local.start == local.end && own().any(|(ip, _)| *ip == local.start);
     for (is_ipv4, why) in [(true, &host.no_ipv4), (false, &host.no_ipv6)] {
         let is_dialled = host.outside.iter().any(|(ip, _)| ip.is_ipv4() == is_ipv4);
         let Some(why) = why.as_ref().filter(|_| is_dialled) else { continue };
         for connection in gateway.connections.iter().filter(|it| it.routes_unknown_peers(gateway.dialect)) {
             for child in connection.children.iter().filter(|child| child.has_dynamic_remote()) {
-                if child.mapped_local(&[]).iter().any(|local| local.start.is_ipv4() == is_ipv4) {
+                if child.mapped_local(&[]).iter().any(|it| it.start.is_ipv4() == is_ipv4 && !is_own(it)) {
                     let (connection, child) = (&connection.name, &child.name);
                     found.push(format!(
                         "connections.{connection}.children.{child}.local_ts: cannot be forwarded: {why}"
@@ -317,9 +319,13 @@ mod tests {
     #[test]
     fn peer_without_a_pool_needs_forwarding_of_its_outer_family() {
         let [ipv4, ipv6] = ["192.0.2.1/24", "2001:db8::1/64"].map(|text| link_address(text).unwrap());
-        for (local_ts, outside, count) in
-            [("::/0", ipv6, 1), ("::/0", ipv4, 0), ("dynamic", ipv6, 0), ("10.0.0.0/8", ipv6, 0)]
-        {
+        for (local_ts, outside, count) in [
+            ("::/0", ipv6, 1),
+            ("::/0", ipv4, 0),
+            ("dynamic", ipv6, 0),
+            ("2001:db8::1", ipv6, 0),
+            ("10.0.0.0/8", ipv6, 0),
+        ] {
             let toml = format!(
                 "version = 1\n[connections.c]\nlocal = {{ id = 'gw', auth = 'psk' }}\nremote = {{ auth = 'psk' }}\n\
                  children.net.local_ts = '{local_ts}'"

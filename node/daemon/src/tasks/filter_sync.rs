@@ -70,7 +70,8 @@ pub async fn run(
                 Ok(_) | Err(RecvError::Lagged(_)) => sync.sync_all(),
                 Err(RecvError::Closed) => return,
             },
-            Some(request) = requests.recv() => sync.handle_request(request),
+            // A planned move waits for the routes, while the old owner still serves.
+            Some(request) = requests.recv(), if sync.has_routes() || gateway.is_unusable() => sync.handle_request(request),
             Ok(()) = enforced.changed() => sync.reconfigure(&gateway.load()),
         };
     }
@@ -104,11 +105,19 @@ impl FilterSync {
         self.sync_all()
     }
 
+    /// Returns false until this process has routed a revision and its peers. After a boot, the kernel would forward the
+    /// packets for a connected peer's outer address in cleartext (I8).
+    fn has_routes(&self) -> bool {
+        self.gateway.load().revision > 0 || self.cluster.state().configuration().is_none()
+    }
+
     fn reconfigure(&mut self, gateway: &Gateway) -> io::Result<()> {
         if self.routes.update(gateway) {
             return self.sync_all();
         }
-        self.narrowed.reload(&self.cluster.state(), gateway);
+        let state = self.cluster.state();
+        self.sync_owned(&state)?;
+        self.narrowed.reload(&state, gateway);
         self.sync_traps()
     }
 
@@ -167,8 +176,9 @@ impl FilterSync {
             grant.state.is_served() && grant.owner.is_some_and(|owner| owner.node == self.cluster.node())
         };
         let opened = |segment: &Segment| self.opened.0.contains_key(segment);
+        let has_routes = self.has_routes();
         let admitted: BTreeSet<Segment> =
-            Segment::all().filter(|segment| is_owned(segment) || opened(segment)).collect();
+            Segment::all().filter(|segment| has_routes && (is_owned(segment) || opened(segment))).collect();
         self.directory.set_admitted(|segment| admitted.contains(&segment), SystemClock.now());
         self.filter.set_owned(admitted)
     }

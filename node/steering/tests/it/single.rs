@@ -416,7 +416,7 @@ fn ipv6_forwarding_starts_with_the_first_ipv6_peer_without_a_pool() {
         run("sysctl -qw net.ipv6.conf.all.forwarding=0");
         let mut config = config();
         config.inside.addresses.retain(|address| address.ip.is_ipv4());
-        let (_steering, mut routes) = Steering::up(config).await.unwrap();
+        let (steering, mut routes) = Steering::up(config).await.unwrap();
         for (local_ts, peer, expected) in [
             ("dynamic", "2001:db8:1::50", "0"),
             ("::/0", "203.0.113.7", "0"),
@@ -432,6 +432,9 @@ fn ipv6_forwarding_starts_with_the_first_ipv6_peer_without_a_pool() {
             routes.set_peers(Vec::new(), BTreeSet::from([peer.parse().unwrap()])).await;
             assert_eq!(text("sysctl -n net.ipv6.conf.all.forwarding").trim(), expected, "{local_ts} {peer}");
         }
+        run("sysctl -qw net.ipv6.conf.all.forwarding=0");
+        let report = steering.reconciler().unwrap().reconcile(&mut routes).await;
+        assert!(report.faults.iter().any(|fault| fault.to_string().contains("ipv6.conf.all.forwarding")));
     });
 }
 

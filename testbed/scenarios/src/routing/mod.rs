@@ -140,6 +140,13 @@ fn hosts(env: &TestEnv, steering: &'static str) -> Result {
         branch.machine.ip(&format!("route add {SERVICE}/32 via {}", entry.outside()))?;
         place(&cluster, &branch, third)?;
         check(&cluster).context("with unicast frames")?;
+        // After a boot without a link to the others, the old owner's log still gives it the client's segment.
+        cluster.machine(second).ip("route flush table 214")?;
+        cluster.set_links(second, &[Net::Link], false)?;
+        cluster.restart(second)?;
+        eventually(TIMEOUT, || cluster.node(second).json(&["status"]))?;
+        cluster.server.run("ping", &["-nq", "-i0.01", "-c100", &carol.address.to_string()])?;
+        cluster.kill(second)?;
     }
     // With `remote.address`, the client's route moves to the main table, and back without it.
     let fixed = format!("[connections.carol]\nremote.address = '{}'\n", carol.address);
