@@ -112,6 +112,11 @@ fn routes(env: &TestEnv) -> Result {
     ensure!(!leaks(&cloud.cluster)?, "cleartext after a crash");
     cloud.cluster.restart_and_rebalance(third)?;
     ensure!(!leaks(&cloud.cluster)?, "cleartext after a restart");
+    let log = cloud.cluster.node(third).log();
+    ensure!(
+        log.rfind("configuration in force") < log.rfind("raft started"),
+        "{third} started before its routes"
+    );
     ensure!(cloud.wait_converged()? == owners, "rebalancing has moved a tunnel");
     let node = cloud.cluster.any()?;
     write_files(cloud.cluster.dir(), &[("clients.psk", PSK)])?;

@@ -42,6 +42,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which the leader checks the placement, in addition to checking on each change.
 const PLACEMENT_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The longest wait of a starting node for its routes.
+const ROUTES_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The cookie secret length that the replicated state requires.
 const COOKIE_SECRET_LEN: usize = 32;
 
@@ -67,7 +70,7 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     let is_witness = node.config.is_witness();
     witness::check_role(&cluster, is_witness)?;
     ctx.gateway.inspect_host().await;
-    ctx.gateway.clone().follow_off_runtime(cluster.state()).await;
+    activate_configuration(&ctx).await;
     if !is_witness {
         if node.config.has_own_addresses() {
             // A stopped worker has already reported its failure.
@@ -98,6 +101,8 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     if node.cannot_forward() {
         carrier::replicate_cut_off(&cluster, true).await;
     }
+    // A joining node has the configuration only now.
+    activate_configuration(&ctx).await;
     // With the incarnation, this node has applied every Child SA that its previous process knew.
     let (checkpoints, state) = (ctx.checkpoints.clone(), cluster.state());
     raft::blocking::run_blocking(move || checkpoints.migrate(&state))
@@ -150,6 +155,15 @@ pub async fn start(node: &Node, ctx: NodeContext, port: MeshPort) -> Result<(), 
     // Last: this marks the node as started.
     node.spawn("membership", cluster.follow_members(set_alone));
     Ok(())
+}
+
+/// Selects the newest revision, and waits until its networks and peers are routed. A segment that came earlier would
+/// stall, and after a boot the packets for its peers could leave in cleartext (I8).
+async fn activate_configuration(ctx: &NodeContext) {
+    ctx.gateway.clone().follow_off_runtime(ctx.cluster.state()).await;
+    let (selected, mut enforced) = (ctx.gateway.selected().revision, ctx.gateway.enforced());
+    // If the routes cannot be installed, the node starts anyway, and the health code `steering` reports it.
+    let _ = tokio::time::timeout(ROUTES_TIMEOUT, enforced.wait_for(|revision| *revision >= selected)).await;
 }
 
 /// Commits a new incarnation, as soon as there is a leader.

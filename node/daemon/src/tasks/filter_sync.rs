@@ -70,8 +70,7 @@ pub async fn run(
                 Ok(_) | Err(RecvError::Lagged(_)) => sync.sync_all(),
                 Err(RecvError::Closed) => return,
             },
-            // A planned move waits for the routes, while the old owner still serves.
-            Some(request) = requests.recv(), if sync.has_routes() || gateway.is_unusable() => sync.handle_request(request),
+            Some(request) = requests.recv() => sync.handle_request(request),
             Ok(()) = enforced.changed() => sync.reconfigure(&gateway.load()),
         };
     }

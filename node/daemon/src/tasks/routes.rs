@@ -186,6 +186,7 @@ impl Task<'_> {
         }
         if selected.revision != gateway.load().revision {
             self.context.snat.configure(&selected.snat).await;
+            tracing::info!(revision = selected.revision, "configuration in force");
             gateway.enforce(selected);
         }
         Ok(())
